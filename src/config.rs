@@ -107,6 +107,8 @@ pub struct NodeConfig {
     /// Whether the node warns when it founds a cluster. The nodes of `kinfold dev` always found
     /// one.
     pub tells_founding: bool,
+    /// Whether it compiles and offers the built-in modules, which `kinfold dynamodb` does without.
+    pub has_built_ins: bool,
 }
 
 impl NodeConfig {
@@ -546,6 +548,7 @@ fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
         log: said.log,
         as_new_cluster: None,
         tells_founding: false,
+        has_built_ins: true,
     })
 }
 

@@ -26,6 +26,7 @@ use kinfold_net::Listener;
 use tokio::sync::{oneshot, watch};
 
 use crate::api::Api;
+use crate::api::access::signers;
 use crate::clock::{Clock, SystemClock};
 use crate::config::Config;
 use crate::metrics::{Family, gauge};
@@ -162,7 +163,12 @@ async fn serve_once(
     }));
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer);
     let api = api.with_idle_timeout(config.serving.idle_timeout);
-    let api = Arc::new(api.guarded(secrets.guard(entry.is_of_first)));
+    let api = api.with_dynamodb(kinfold_dynamodb::start(node));
+    let guard = secrets.guard(entry.is_of_first);
+    if let Some(shared) = guard.secrets.clone() {
+        tokio::spawn(signers::renew(Arc::downgrade(node), shared));
+    }
+    let api = Arc::new(api.guarded(guard));
     tokio::spawn(secrets.clone().watch(Arc::downgrade(node), clock.clone()));
     let reloading = reload::follow(reloads.clone(), Arc::downgrade(node));
     let reloading = tokio::spawn(reloading);

@@ -44,13 +44,15 @@ const LONG_FUNCTIONS: &[(&str, &str)] = &[
 /// it so; this keeps the plan from being changed by the way.
 const STANDS_ON: &[(&str, &[&str])] = &[
     ("api", &["base", "client", "node", "protocol", "reconcile"]),
+    ("attributes", &[]),
     (
         "backup",
         &["api", "base", "client", "protocol", "reconcile"],
     ),
     ("base", &["protocol"]),
     ("causality", &[]),
-    ("cluster", &["causality"]),
+    ("cluster", &["attributes", "causality"]),
+    ("dynamodb", &["api", "attributes", "node", "protocol"]),
     ("net", &[]),
     (
         "node",
@@ -60,7 +62,7 @@ const STANDS_ON: &[(&str, &[&str])] = &[
     ("reconcile", &["base", "laws", "protocol"]),
     ("simulation", &["base", "protocol", "reconcile", "store"]),
     ("store", &["base", "protocol"]),
-    ("strict", &["causality"]),
+    ("strict", &["attributes", "causality"]),
     ("transport", &["base", "net", "protocol"]),
 ];
 
@@ -80,6 +82,7 @@ const IMPURE_STD: &[&str] = &[
 
 /// A folder or file of `src/`, or the clients, and what it must not name.
 const FORBIDDEN: &[(&str, &[&str])] = &[
+    ("attributes", IMPURE_STD),
     ("causality", IMPURE_STD),
     ("cluster", IMPURE_STD),
     ("protocol", IMPURE_STD),

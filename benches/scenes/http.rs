@@ -114,6 +114,7 @@ fn add_keys(catalog: &mut Catalog) -> Token {
             limits: Limits::default(),
             is_revoked: false,
             keeps_made: false,
+            signing: None,
         };
         let change = CatalogChange::SetKey {
             id,

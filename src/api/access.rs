@@ -11,6 +11,7 @@ pub mod keys;
 mod needs;
 mod refusal_log;
 pub mod shares;
+pub mod signers;
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -151,6 +152,8 @@ pub struct Caller<'a> {
     catalog: Option<Arc<Catalog>>,
     /// Whether this node has not heard the other members for too long.
     is_stale: bool,
+    /// Whether it does not know yet which keys are valid.
+    is_early: bool,
 }
 
 impl fmt::Display for Caller<'_> {
@@ -192,6 +195,7 @@ impl Guard {
             clock,
             catalog,
             is_stale: false,
+            is_early: false,
         };
         if self.mode == Mode::Off {
             return caller((Who::Anyone, None), None);
@@ -303,15 +307,23 @@ fn who_shows(
             false
         }
     };
-    let who = match known.filter(|_| is_right) {
+    let who = match is_right {
+        true => holder(catalog, token.id, now_us),
+        false => Who::Nobody(Denial::Unknown),
+    };
+    (who, Some(token.id))
+}
+
+/// The client that has proven to hold this key.
+fn holder(catalog: &Catalog, id: KeyId, now_us: impl Fn() -> u64) -> Who {
+    match catalog.key(id) {
         None => Who::Nobody(Denial::Unknown),
         Some(key) if catalog.has_ended(key) => Who::Nobody(Denial::Revoked),
         Some(key) if key.expires_us.is_some() && key.has_expired(now_us()) => {
             Who::Nobody(Denial::Expired)
         }
-        Some(_) => Who::Key(token.id),
-    };
-    (who, Some(token.id))
+        Some(_) => Who::Key(id),
+    }
 }
 
 /// The key by which a client reads a table, or a partition key of it. A long answer uses this to
@@ -372,6 +384,7 @@ impl Caller<'_> {
 
     /// Makes the client unknown if the node does not know yet whether its key is valid.
     pub(super) fn or_early(mut self, is_early: bool) -> Self {
+        self.is_early = is_early;
         if let (true, Who::Key(_)) = (is_early, self.who) {
             self.who = Who::Nobody(Denial::Early);
         }

@@ -28,7 +28,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(30);
 const DISCARD_TIMEOUT: Duration = READ_TIMEOUT;
 
 /// A body that may still be read.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct RequestBody {
     incoming: Option<Incoming>,
     /// Whether the client waits for `100 Continue` and sends nothing until then.

@@ -74,6 +74,9 @@ impl Api {
             Err(problem) => Err(problem),
         };
         call.body.discard();
+        if let Some(told) = answer.as_ref().ok().and_then(|it| it.extensions().get()) {
+            *kind = *told;
+        }
         answer.unwrap_or_else(|problem| {
             let problem = problem.to(&parts.method);
             problem.into_response().map(Sent::from)

@@ -164,7 +164,7 @@ mod tests {
                 assert_eq!(captured.is_empty(), !template.contains('{'), "{template}");
             }
         }
-        for unknown in ["/", "/v1", "/v1/tables/", "/v1/tables/t/", "/v1/cluster/x"] {
+        for unknown in ["/v1", "/v1/tables/", "/v1/tables/t/", "/v1/cluster/x"] {
             assert!(Endpoint::find(unknown).is_none(), "{unknown}");
         }
     }

@@ -47,6 +47,7 @@ pub mod cursor;
 mod dispatch;
 pub mod document;
 pub mod dry_run;
+pub mod dynamodb;
 pub mod endpoint;
 pub mod etag;
 pub mod expires;
@@ -73,7 +74,7 @@ pub mod sent;
 pub mod siblings;
 mod strict;
 pub mod tables;
-mod taking;
+pub mod taking;
 #[cfg(test)]
 mod tests;
 pub mod token;
@@ -143,6 +144,7 @@ impl Endpoint {
         Self::METRICS,
         Self::CONSOLE,
         Self::OPENAPI,
+        Self::DYNAMODB,
         Self::PEER,
     ];
 }
@@ -213,6 +215,7 @@ pub struct Api {
     metrics: Arc<Metrics>,
     clock: Arc<dyn Clock>,
     peer: PeerHandler,
+    dynamodb: Option<dynamodb::DynamoDb>,
     ids: RequestIds,
     gate: Arc<Gate>,
     /// The gate of backups, restores and searches.
@@ -301,6 +304,7 @@ impl Api {
             metrics,
             clock,
             peer,
+            dynamodb: None,
             ids: RequestIds::new(id_prefix),
             gate: Arc::new(Gate::new(
                 std::thread::available_parallelism().map_or(1, usize::from),
@@ -412,7 +416,10 @@ impl Api {
             // lack of room are logged together, once a second.
             let is_event = status.is_server_error() && !is_about(About::Life);
             // Such an error comes together with many others that say the same.
-            let is_common = matches!(code, "not_ready" | "quorum_unmet");
+            let is_common = matches!(
+                code,
+                "not_ready" | "quorum_unmet" | "index_building" | "InternalServerError"
+            );
             let now_ms = || self.clock.now().monotonic_ms;
             let unlogged = match is_common {
                 true if is_event => self.failures.due(now_ms()),
@@ -435,8 +442,10 @@ impl Api {
         if code == OVERLOADED {
             self.tell_refused();
         }
-        if access::is_refusal(status)
+        // The DynamoDB API refuses with 400, and says why.
+        if status.is_client_error()
             && let Some(why) = response.extensions().get::<ProblemCode>()
+            && (access::is_refusal(status) || why.1.is_some())
         {
             caller.tell_refused(&parts, &id, why);
         }

@@ -239,6 +239,7 @@ fn schema(setting: &SettingInfo) -> Value {
             "type": ["object", "null"],
             "examples": [{"by_email": "/email", "by_day": ["/customer", "/day"]}],
         }),
+        Kind::Schema => json!({"type": ["object", "null"]}),
         Kind::Limits => component("schemas", "Limits"),
     };
     schema["description"] = json!(setting.help);

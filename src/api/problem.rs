@@ -439,6 +439,11 @@ impl Problem {
         self
     }
 
+    /// What went wrong, and what the client can do.
+    pub fn detail(&self) -> &str {
+        &self.detail
+    }
+
     /// The problem as JSON.
     pub fn document(&self) -> Value {
         Value::Object(self.as_members())

@@ -214,13 +214,17 @@ fn invalid(detail: impl std::fmt::Display) -> Problem {
     Problem::new(Code::InvalidTable, detail)
 }
 
+fn no_name() -> Problem {
+    invalid(format_args!("a table's name has {}", table_spec::NAME_RULE))
+}
+
 /// Makes a table from a whole definition, or changes some of its settings.
 async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let name = name
-        .filter(|name| table_spec::is_name(name))
-        .ok_or_else(|| invalid(format_args!("a table's name has {}", table_spec::NAME_RULE)))?;
+        .filter(|name| table_spec::is_long_name(name))
+        .ok_or_else(no_name)?;
     let mut body = document::object(call, MAX_DEFINITION_BYTES).await?;
     if let Some(given) = body.remove("name")
         && given != json!(name)
@@ -250,7 +254,7 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
         _ => TableDefinition::from_json(body),
     };
     let definition = definition.map_err(invalid)?;
-    check(service, existing.as_deref(), &definition)?;
+    check(service, &name, existing.as_deref(), &definition)?;
     let mut warnings = warnings(service, &definition);
     let is_confirmed = query.get("confirm") == Some(name.as_str());
     if let Some(table) = &existing {
@@ -266,7 +270,7 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
         name: name.as_str().into(),
         definition: definition.clone(),
         seen: existing
-            .filter(|_| call.parts.method == Method::PATCH)
+            .filter(|_| call.parts.method == Method::PATCH || definition.schema.is_some())
             .map(|table| Box::new(table.definition.clone())),
     };
     if !is_confirmed {
@@ -345,7 +349,7 @@ fn warning_of_defaults(
 }
 
 /// Waits for this request's turn among those that change tables through this node.
-async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
+pub async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
     let patience = Duration::from_millis(timeout_ms);
     let turn = tokio::time::timeout(patience, service.editing().lock_owned());
     turn.await.map_err(|_| {
@@ -358,7 +362,7 @@ async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Pr
 }
 
 /// Publishes a change, and logs which client asked for it.
-pub(super) async fn publish(
+pub async fn publish(
     service: &Node,
     call: &Call<'_>,
     change: CatalogChange,
@@ -417,9 +421,19 @@ async fn check_items(
 /// Checks a definition against the catalog.
 fn check(
     service: &Node,
+    name: &str,
     existing: Option<&Table>,
     definition: &TableDefinition,
 ) -> Result<(), Problem> {
+    if definition.schema.is_none() && !table_spec::is_name(name) {
+        return Err(no_name());
+    }
+    if existing.is_some_and(|existing| existing.definition.schema != definition.schema) {
+        return Err(invalid(
+            "schema: only the DynamoDB API changes it, by UpdateTable; PATCH changes only what it \
+             names, and leaves this as it is",
+        ));
+    }
     if existing.is_some_and(|existing| existing.definition.sort_keys != definition.sort_keys) {
         return Err(invalid(
             "sort_keys is fixed when a table is made: the items that are there would lose \

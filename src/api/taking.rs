@@ -44,8 +44,15 @@ pub fn anything(table: &Table) -> Result<(), Problem> {
     Err(Problem::new(Code::NotReady, detail))
 }
 
-/// Refuses writes to a table whose place another one has taken.
+/// Refuses writes to a table of the DynamoDB API, and to one whose place another one has taken.
 pub fn writes(table: &Table) -> Result<(), Problem> {
+    if table.definition.schema.is_some() {
+        return Err(Problem::method_not_allowed(
+            "GET, HEAD",
+            "this table belongs to the DynamoDB API, which checks its keys and indexes: write it with \
+             PutItem, UpdateItem or DeleteItem, at the path / of this node",
+        ));
+    }
     match &table.definition.moved_to {
         None => Ok(()),
         Some(new) => Err(moved(table, new)),

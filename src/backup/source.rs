@@ -418,6 +418,7 @@ impl Source {
         for name in ["name", "allow", "expires", "limits", "hash"] {
             body.insert(name.to_owned(), key[name].clone());
         }
+        body.extend(key.get("signing").map(|it| ("signing".into(), it.clone())));
         let path = format!("/v1/access/keys/{}", segment(id.as_bytes()));
         let request = Request::put(path, Value::Object(body).to_string());
         let what = format!("bringing back the access key {}", key["name"]);

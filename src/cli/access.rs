@@ -83,6 +83,9 @@ pub struct CreateArgs {
     /// How long it is good for, like 90d, or until when [default: as long as the key that makes it]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
+    /// Also make the credentials with which programs sign requests of the DynamoDB API
+    #[arg(long)]
+    aws: bool,
     #[command(flatten)]
     signed: SignedArgs,
 }
@@ -132,17 +135,8 @@ impl Keeper {
     }
 
     /// Makes a key, and returns the answer about it.
-    async fn make(
-        &self,
-        name: &str,
-        allow: &[String],
-        expires: Option<&str>,
-    ) -> Result<Value, CliError> {
-        let mut body = json!({"name": name, "allow": allow});
-        if let Some(expires) = expires {
-            body["expires"] = json!(expires);
-        }
-        Ok(self.ask(Method::POST, KEYS, &body).await?.json()?)
+    async fn make(&self, key: &Value) -> Result<Value, CliError> {
+        Ok(self.ask(Method::POST, KEYS, key).await?.json()?)
     }
 
     async fn ask(&self, method: Method, path: &str, body: &Value) -> Result<Reply, CliError> {
@@ -317,14 +311,25 @@ fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
 
 async fn create(output: &Output, keeper: &Keeper, args: &CreateArgs) -> Result<(), CliError> {
     warn_of_prefixes(&args.allow);
-    let expires = args.expires.as_deref();
-    let made = keeper.make(&args.name, &args.allow, expires).await?;
+    let mut body = json!({"name": args.name, "allow": args.allow});
+    if let Some(expires) = &args.expires {
+        body["expires"] = json!(expires);
+    }
+    if args.aws {
+        body["aws"] = json!(true);
+    }
+    let made = keeper.make(&body).await?;
     if output.json {
         return output.json(&made);
     }
     warn_of_unconfirmed(&made, "not every node knows the key yet");
     // The key is alone on its line, so that scripts can put it into a file or variable.
     output.line(&cell(&made["key"]))?;
+    for name in ["aws_access_key_id", "aws_secret_access_key"] {
+        if let Some(value) = made[name].as_str() {
+            output.line(&format!("{}={value}", name.to_ascii_uppercase()))?;
+        }
+    }
     logging::say(&format!(
         "kinfold: this is shown once; its id is {}. Put it into a file for --key-file, or into \
          KINFOLD_KEY",

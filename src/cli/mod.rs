@@ -28,6 +28,7 @@ mod config;
 mod copy;
 mod delete;
 mod dev;
+mod dynamodb;
 mod error;
 mod explain;
 mod get;
@@ -35,6 +36,7 @@ mod huge_pages;
 mod item;
 mod list;
 mod manual;
+mod moving;
 mod op;
 mod output;
 mod own_node;
@@ -58,6 +60,7 @@ const LINGER: Duration = Duration::from_secs(2);
 const AFTER_HELP: &str = "\
 Examples:
   kinfold dev                                       three nodes to play with
+  kinfold dynamodb                                  the DynamoDB API, for tests
   kinfold serve --config node.toml                  one node of a cluster
   kinfold put profiles alice '{\"name\":\"Alice\"}'     writes a value
   kinfold get profiles alice                        reads it, from any node
@@ -192,6 +195,8 @@ enum Command {
     Serve(serve::ServeArgs),
     /// Run three nodes in one process, to try things out
     Dev(dev::DevArgs),
+    /// Run one node for programs that are written for Amazon DynamoDB
+    Dynamodb(dynamodb::DynamoDbArgs),
     /// Read an item
     Get(get::GetArgs),
     /// Write an item
@@ -212,6 +217,10 @@ enum Command {
     Backup(backup::BackupArgs),
     /// Make tables of a backup
     Restore(restore::RestoreArgs),
+    /// Write the items of files into a table: exports of DynamoDB, CSV, NDJSON
+    Import(moving::import::ImportArgs),
+    /// Write the items of a table to such files
+    Export(moving::export::ExportArgs),
     /// Look after tables
     #[command(subcommand)]
     Table(table::TableCommand),
@@ -289,7 +298,10 @@ fn usage_line(error: &clap::Error) -> String {
 }
 
 fn dispatch(cli: Cli) -> Result<(), CliError> {
-    let serves = matches!(cli.command, Command::Serve(_) | Command::Dev(_));
+    let serves = matches!(
+        cli.command,
+        Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_)
+    );
     if !serves {
         huge_pages::refuse();
         // A node writes these warnings to its log.
@@ -324,6 +336,7 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
     match cli.command {
         Command::Serve(args) => serve::run(common, args).await,
         Command::Dev(args) => dev::run(common, args).await,
+        Command::Dynamodb(args) => dynamodb::run(common, args).await,
         Command::Get(args) => get::run(common, args).await,
         Command::Put(args) => put::run(common, args).await,
         Command::Delete(args) => delete::run(common, args).await,
@@ -334,6 +347,8 @@ async fn execute(cli: Cli) -> Result<(), CliError> {
         Command::Changes(args) => changes::run(common, args).await,
         Command::Backup(args) => backup::run(common, args).await,
         Command::Restore(args) => restore::run(common, args).await,
+        Command::Import(args) => moving::import::run(common, args).await,
+        Command::Export(args) => moving::export::run(common, args).await,
         Command::Table(command) => table::run(common, command).await,
         Command::Reconciler(command) => reconciler::run(common, command).await,
         Command::Cluster(command) => cluster::run(common, command).await,

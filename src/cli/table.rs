@@ -135,6 +135,9 @@ fn flag(setting: &SettingInfo) -> Arg {
         Kind::Indexes => flag
             .value_name("NAME=/FIELD[+/FIELD],…")
             .value_parser(text.try_map(|text| indexes(&text))),
+        Kind::Schema => flag
+            .hide(true)
+            .value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text))),
         Kind::Digest => flag
             .value_name("DIGEST")
             .value_parser(text.map(Value::from)),

@@ -25,6 +25,7 @@ use super::replica::SiblingLimits;
 use super::siblings::SiblingSet;
 use crate::format;
 
+mod api;
 mod change;
 pub mod consistency;
 mod digest;
@@ -42,6 +43,7 @@ pub mod table_spec;
 mod tests;
 mod written;
 
+pub use api::{STREAM_MS, TableApi};
 pub use change::{Applied, CatalogChange, ChangeRefused, Stamp};
 pub use consistency::Consistency;
 pub use digest::{Digest, DigestError};

@@ -184,11 +184,17 @@ impl Node {
         self.ready_to_change()?;
         let until_ms = self.now_ms() + timeout_ms;
         let node = self.arc();
+        // `CreateTable` never replaces a table, even if this node has heard of one just now.
+        let is_new = matches!(&change, CatalogChange::SetTable { definition, seen: None, .. }
+            if definition.schema.is_some());
         // It is taken to its end, whatever becomes of the client.
         let changed = match &change {
-            CatalogChange::SetTable { name, .. } if self.catalog().table(name).is_none() => self
-                .runtime
-                .spawn(async move { node.make_table(change, until_ms).await }),
+            CatalogChange::SetTable { name, .. }
+                if is_new || self.catalog().table(name).is_none() =>
+            {
+                self.runtime
+                    .spawn(async move { node.make_table(change, until_ms).await })
+            }
             CatalogChange::DeleteTable { .. } => self
                 .runtime
                 .spawn(async move { node.delete_table(change, until_ms).await }),

@@ -53,6 +53,11 @@ impl Node {
         self.stops_soon.load(Ordering::Relaxed) || self.is_drained.load(Ordering::Relaxed)
     }
 
+    /// Whether the node refuses new requests for good.
+    pub fn is_draining(&self) -> bool {
+        self.draining.load(Ordering::Relaxed)
+    }
+
     /// Refuses new requests; those in hand are finished.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Relaxed);

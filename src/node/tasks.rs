@@ -155,7 +155,7 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
 
 impl Node {
     /// Whether this is the first node that is up, which looks after strict tables for all.
-    pub(super) fn is_first_up(&self) -> bool {
+    pub fn is_first_up(&self) -> bool {
         let machine = lock(&self.machine);
         let me = machine.membership().me().node;
         let is_first = |node: NodeId| node >= me || !machine.is_up(node);

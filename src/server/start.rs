@@ -239,10 +239,14 @@ async fn open_sandbox(config: &Config) -> anyhow::Result<Prepared> {
     };
     let modules_dir = config.node.data_dir.join("modules");
     let compiled_dir = config.node.data_dir.join("compiled");
+    let has_built_ins = config.node.has_built_ins;
     let prepared = tokio::task::spawn_blocking(move || {
         let sandbox = Arc::new(Sandbox::new(limits, Some(compiled_dir))?);
         let registry = Arc::new(Registry::open(modules_dir, sandbox.clone())?);
-        let modules = registry.load_built_ins().context("a built-in reconciler")?;
+        let modules = has_built_ins.then(|| registry.load_built_ins()).transpose();
+        let modules = modules
+            .context("a built-in reconciler")?
+            .unwrap_or_default();
         let workers = Arc::new(Workers::start(sandbox)?);
         anyhow::Ok((registry, workers, modules))
     });

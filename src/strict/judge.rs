@@ -9,6 +9,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::derived::rows;
+use super::edits;
 use super::entry::{Answer, Change, Write};
 use super::request::{Ask, Attempt, Condition, Ends, Item, Refusal, Request, Response};
 use super::request::{MAX_REMEMBERED_BYTES, Verdict, Version};
@@ -124,26 +125,13 @@ pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
     if ask.is_read() {
         return Outcome::Told(Response::Item(present.item.cloned()));
     }
-    let (verdict, change) = match unmet(ask.condition(), present.item) {
-        Some(unmet) => (unmet, Change::Keep),
-        None => match change(ask, present) {
-            Ok(changed) => changed,
-            Err(outcome) => return *outcome,
-        },
+    let (verdict, change, in_the_way) = match written(ask, present) {
+        Ok(written) => written,
+        Err(outcome) => return *outcome,
     };
-    let in_the_way = match verdict {
-        Verdict::Unmet { .. } => present.item.cloned(),
-        Verdict::Done { version } => made(ask, version, &change),
-        _ => None,
-    };
-    let in_the_way = match ask {
-        // A picture, which wants to see the item.
-        Ask::Check {
-            condition: Condition::None,
-        } => present.item.cloned(),
-        _ => in_the_way,
-    };
-    let needs_no_log = attempt.is_first || broken(Variant::RefusalNotKept);
+    // An edit that is done is remembered even if it changes nothing: the same at a later moment might.
+    let is_done_edit = matches!(ask, Ask::Edit(_)) && !verdict.is_refusal();
+    let needs_no_log = !is_done_edit && (attempt.is_first || broken(Variant::RefusalNotKept));
     if change == Change::Keep && needs_no_log {
         return Outcome::Told(Response::Written {
             verdict,
@@ -159,6 +147,31 @@ pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
         },
         present: in_the_way,
     }
+}
+
+/// The verdict on a write, its change, and the item that its first answer shows; or what has to be done first.
+fn written(
+    ask: &Ask,
+    present: &Present<'_>,
+) -> Result<(Verdict, Change, Option<Item>), Box<Outcome>> {
+    let (verdict, change) = match (ask, unmet(ask.condition(), present.item)) {
+        (Ask::Edit(edit), _) => return Ok(edits::judge(edit, present)),
+        (_, Some(unmet)) => (unmet, Change::Keep),
+        (_, None) => change(ask, present)?,
+    };
+    let shown = match (ask, &verdict) {
+        // A picture wants to see the item.
+        (
+            Ask::Check {
+                condition: Condition::None,
+            },
+            _,
+        )
+        | (_, Verdict::Unmet { .. }) => present.item.cloned(),
+        (_, Verdict::Done { version }) => made(ask, *version, &change),
+        _ => None,
+    };
+    Ok((verdict, change, shown))
 }
 
 /// What a write makes of the item, now that its condition holds; or what has to be done first.

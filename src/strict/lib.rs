@@ -17,6 +17,7 @@
 //! | [`storage`] | what a node keeps on disk for its groups, and how it asks for that |
 //! | [`raft`] | the agreement of one group, which knows nothing of items |
 //! | [`judge`] | what a request makes of an item's present state |
+//! | `edits` | the same for writes of the DynamoDB API |
 //! | [`transactions`] | writes to items of several groups, all or none |
 //! | [`derived`] | histories and indexes: rows that follow from writes |
 //! | [`groups`] | all groups of a node: it takes clients' requests and peers' messages |
@@ -34,6 +35,7 @@
 //! 4. The versions of an item only rise.
 
 pub mod derived;
+mod edits;
 pub mod entry;
 pub mod groups;
 #[cfg(any(test, feature = "checks"))]

@@ -105,6 +105,8 @@ pub enum Ask {
     History(Shelf, Following),
     /// Work on histories and indexes.
     Chore(Box<Chore>),
+    /// A write of the DynamoDB API, as [`Edit::write`](kinfold_attributes::edit::Edit::write) gives it.
+    Edit(Bytes),
 }
 
 impl Ask {

@@ -29,11 +29,12 @@ const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
 /// The headers that scripts of other sites may send and read, beyond those that every site may.
 const SENT: HeaderValue = HeaderValue::from_static(
     "authorization, content-type, kinfold-context, idempotency-key, prefer, if-none-match, \
-     if-match, kinfold-attempt, kinfold-sent, x-request-id",
+     if-match, kinfold-attempt, kinfold-sent, x-request-id, x-amz-target, x-amz-date, \
+     x-amz-content-sha256, x-amz-user-agent, amz-sdk-invocation-id, amz-sdk-request",
 );
 const READ: HeaderValue = HeaderValue::from_static(
     "kinfold-context, kinfold-expires, etag, kinfold-version, kinfold-siblings, kinfold-reconciler, \
-     kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id",
+     kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, x-amz-crc32",
 );
 const METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, PUT, PATCH, POST, DELETE");
 /// How long browsers may remember the answer to a preflight, in seconds: two hours, the most that

@@ -20,12 +20,12 @@ use super::super::problem::{Code, Problem};
 use super::super::query::{DEFAULT_CHANGE_TIMEOUT_MS, Query};
 use super::super::siblings::rfc3339;
 use super::super::{Answer, Call, document, expires, headers, path};
-use super::{Denial, Who, audit, forbidden};
+use super::{Denial, Who, audit, forbidden, signers};
 use crate::clock::Dice;
 use crate::node::Node;
 use crate::protocol::access::{
-    Action, Grant, Key, KeyId, Limits, MAX_GRANTS, MAX_KEY_NAME_BYTES, Maker, Mode, Scope, Secret,
-    Token, may_give,
+    Action, Grant, Key, KeyId, Limits, MAX_GRANTS, MAX_KEY_NAME_BYTES, Maker, Mode, Scope, Sealed,
+    Secret, Token, may_give,
 };
 use crate::protocol::catalog::{Applied, Catalog, CatalogChange};
 use crate::protocol::expiry::NEVER_US;
@@ -46,6 +46,11 @@ struct Wanted {
     limits: Option<Option<Limits>>,
     /// The hash of a key from a backup, see [`bring_back`].
     hash: Option<String>,
+    /// Whether a new key gets a secret for the DynamoDB API, too.
+    #[serde(default)]
+    aws: bool,
+    /// That secret of a key from a backup, encrypted.
+    signing: Option<Value>,
 }
 
 fn said<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
@@ -280,6 +285,11 @@ fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
     let keys = catalog.keys().map(|(id, key)| {
         let mut document = describe(id, key, now_us);
         document.insert("hash".into(), STANDARD.encode(key.hash).into());
+        document.extend(
+            key.signing
+                .as_ref()
+                .map(|it| ("signing".into(), it.to_json())),
+        );
         Value::Object(document)
     });
     let keys: Vec<Value> = keys.collect();
@@ -318,6 +328,7 @@ async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
         limits: wanted.limits.flatten().unwrap_or_default(),
         is_revoked: false,
         keeps_made: false,
+        signing: wanted.signing.as_ref().and_then(Sealed::from_json),
     };
     authority.may_give(&key)?;
     let document = describe(id, &key, now_us);
@@ -375,6 +386,8 @@ async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
         id: authority.id.unwrap_or_else(|| KeyId(dice.bytes())),
         secret: Secret(dice.bytes()),
     };
+    let secrets = call.caller.guard.secrets.as_ref().filter(|_| wanted.aws);
+    let signing = secrets.map(|it| (Secret(dice.bytes()), signers::pads(&it.get(), token.id)));
     let allow = wanted.allow.ok_or_else(|| {
         Problem::bad_request("allow is missing: what the key is for, like [\"read,write:carts\"]")
     })?;
@@ -391,6 +404,9 @@ async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
         limits: wanted.limits.flatten().unwrap_or(authority.limits),
         is_revoked: false,
         keeps_made: false,
+        signing: signing
+            .as_ref()
+            .map(|(secret, pads)| Sealed::new(secret, pads)),
     };
     authority.may_give(&key)?;
     let mut document = describe(token.id, &key, now_us);
@@ -401,6 +417,10 @@ async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
     };
     let applied = publish(service, call, change, timeout_ms).await?;
     document.insert("key".into(), token.reveal().into());
+    if let Some((secret, _)) = signing {
+        document.insert("aws_access_key_id".into(), token.id.for_aws().into());
+        document.insert("aws_secret_access_key".into(), secret.for_aws().into());
+    }
     document.insert("unconfirmed".into(), json!(applied.unconfirmed));
     Ok(super::super::json(
         StatusCode::CREATED,

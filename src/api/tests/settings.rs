@@ -65,6 +65,7 @@ fn line(setting: &SettingInfo) -> String {
         Kind::Span(least, most) => format!("`\"{least}\"` to `\"{most}\"`"),
         Kind::Digest => "`\"sha256:…\"`".to_owned(),
         Kind::Indexes => "[up to 20](indexes.md)".to_owned(),
+        Kind::Schema => "[see there](dynamodb.md)".to_owned(),
         Kind::Limits => "`{reads_per_second, writes_per_second, bytes_per_second}`".to_owned(),
     };
     format!("\n| `{name}` | {default} | {values} | {help} |")

@@ -90,7 +90,10 @@ impl Closed {
                 tokio::time::sleep(POLL).await;
             }
             let made = loop {
-                match keeper.make("dev", &everything, None).await {
+                match keeper
+                    .make(&serde_json::json!({"name": "dev", "allow": everything}))
+                    .await
+                {
                     Ok(made) => break made,
                     Err(error) if error.exit_code() == super::super::error::UNAVAILABLE => {
                         tokio::time::sleep(POLL).await;

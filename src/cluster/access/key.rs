@@ -17,6 +17,7 @@ use subtle::ConstantTimeEq;
 
 use super::grant::{Action, Grant, Scope, allows};
 use super::limits::Limits;
+use super::signing::Sealed;
 use crate::catalog::Settings;
 
 /// The most grants of one key: nodes go through them at each request.
@@ -27,7 +28,7 @@ pub const MAX_KEY_NAME_BYTES: usize = 128;
 const MARK: &str = "kf_";
 
 /// Base32 (RFC 4648) in lower case, without padding. Either case is read.
-static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
+pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
     specification
         .symbols
@@ -45,7 +46,7 @@ static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
         .expect("32 letters, each of them once")
 });
 
-fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
+pub(super) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     let mut bytes = [0; N];
     let fits = BASE32.decode_len(text.len()).ok() == Some(N);
     let decoded = fits && BASE32.decode_mut(text.as_bytes(), &mut bytes).is_ok();
@@ -155,6 +156,8 @@ pub struct Key {
     /// Whether the keys that were made with this one stay valid although it is revoked. That
     /// concerns keys made until `made_us`, which is the time of the revocation then.
     pub keeps_made: bool,
+    /// The secret with which its holder signs requests of the DynamoDB API, if it has one.
+    pub signing: Option<Sealed>,
 }
 
 /// The names under which a key's settings travel.
@@ -166,6 +169,7 @@ const MADE_BY: &str = "made_by";
 const MADE: &str = "made_us";
 const LIMITS: &str = "limits";
 const REVOKED: &str = "revoked";
+const SIGNING: &str = "signing";
 /// The value of the setting `revoked` for a key that was revoked without the keys made with it.
 const ALONE: &str = "alone";
 
@@ -199,6 +203,7 @@ impl Key {
             limits: Limits::default(),
             is_revoked: true,
             keeps_made,
+            signing: self.signing.as_ref().map(|_| Sealed::default()),
         }
     }
 
@@ -214,6 +219,7 @@ impl Key {
             allow: newer(&self.allow, &seen.allow, &changed.allow),
             expires_us: newer(&self.expires_us, &seen.expires_us, &changed.expires_us),
             limits: newer(&self.limits, &seen.limits, &changed.limits),
+            signing: newer(&self.signing, &seen.signing, &changed.signing),
             ..self.clone()
         }
     }
@@ -241,7 +247,8 @@ impl Key {
             (LIMITS, limits),
             (REVOKED, revoked),
         ];
-        let settings = settings.into_iter();
+        let signing = self.signing.as_ref().map(|it| (SIGNING, it.to_json()));
+        let settings = settings.into_iter().chain(signing);
         settings
             .map(|(name, value)| (name.into(), value.to_string().into()))
             .collect()
@@ -271,6 +278,7 @@ impl Key {
                 None => Maker::Secret,
                 Some(id) => Maker::Key(id.parse().ok()?),
             },
+            signing: Sealed::from_json(&value(SIGNING)),
             made_us: value(MADE).as_u64().unwrap_or(0),
             limits: serde_json::from_value(value(LIMITS)).unwrap_or_default(),
             // Any value of this setting means that the key is revoked.
@@ -327,6 +335,7 @@ mod tests {
             },
             is_revoked: false,
             keeps_made: false,
+            signing: None,
         };
         let entry = Entry::new(1, 1, key.to_settings());
         let mut settings = entry.settings.expect("it lives");

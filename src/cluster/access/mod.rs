@@ -8,8 +8,10 @@ mod grant;
 mod key;
 pub mod limits;
 mod posture;
+mod signing;
 
 pub use grant::{Action, Grant, GrantError, Scope, allows, may_give};
 pub use key::{Key, KeyError, KeyId, MAX_GRANTS, MAX_KEY_NAME_BYTES, Maker, Secret, Token};
 pub use limits::Limits;
 pub use posture::{Mode, Posture};
+pub use signing::{Pad, Sealed};

@@ -124,6 +124,8 @@ impl TableDefinition {
                 moved_to: self.moved_to,
                 history: self.history,
                 indexes: self.indexes,
+                api: self.api,
+                schema: self.schema,
                 ..TableDefinition::default()
             },
         }

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 
 use super::TableDefinition;
 use super::entry::{Entry, Setting};
-use super::table_spec::{NAME_RULE, is_name};
+use super::table_spec::{NAME_RULE, is_long_name};
 
-/// How many indexes a table has at most, as in DynamoDB: a write may change an entry of each.
+/// How many indexes a table has at most, as DynamoDB has global ones: a write may change an entry of each.
 pub const MAX_INDEXES: usize = 20;
 /// The longest JSON pointer, in bytes: every group keeps it.
 const MAX_POINTER_BYTES: usize = 256;
@@ -48,13 +48,21 @@ impl Indexes {
     }
 }
 
+/// Whether a field is an attribute of the DynamoDB API, like `N:price`.
+fn is_typed(field: &str) -> bool {
+    matches!(field.split_once(':'), Some(("S" | "N" | "B", _)))
+}
+
 fn pointer(said: &Value) -> Result<Arc<str>, String> {
     let is_pointer = |text: &&str| {
         let mut escapes = text.split('~').skip(1);
         let is_escaped = escapes.all(|rest| rest.starts_with(['0', '1']));
         (text.is_empty() || text.starts_with('/')) && is_escaped && text.len() <= MAX_POINTER_BYTES
     };
-    let pointer = said.as_str().filter(is_pointer).map(Arc::from);
+    let pointer = said
+        .as_str()
+        .filter(|text| is_pointer(text) || is_typed(text));
+    let pointer = pointer.map(Arc::from);
     pointer.ok_or_else(|| {
         format!(
             "{said} is no JSON pointer; write one like \"/email\" or \"/address/city\", of \
@@ -64,6 +72,11 @@ fn pointer(said: &Value) -> Result<Arc<str>, String> {
 }
 
 impl IndexDefinition {
+    /// Whether it goes by attributes of the DynamoDB API.
+    pub(super) fn is_typed(&self) -> bool {
+        is_typed(&self.first) || self.second.as_deref().is_some_and(is_typed)
+    }
+
     fn read(said: &Value) -> Result<Self, String> {
         let (keys, within) = match said.as_object() {
             None => (said, &Value::Null),
@@ -110,18 +123,13 @@ impl TryFrom<Value> for Indexes {
         };
         let mut indexes = BTreeMap::new();
         for (name, index) in said.iter().filter(|(_, index)| !index.is_null()) {
-            if !is_name(name) {
+            if !is_long_name(name) {
                 return Err(format!("{name:?} is no name; one has {NAME_RULE}"));
             }
             let index = IndexDefinition::read(index).map_err(|why| format!("{name}: {why}"))?;
             indexes.insert(Arc::from(&**name), index);
         }
-        match indexes.len() {
-            0..=MAX_INDEXES => Ok(Indexes(indexes)),
-            count => Err(format!(
-                "there are {count}, and a table has {MAX_INDEXES} at most"
-            )),
-        }
+        Ok(Indexes(indexes))
     }
 }
 

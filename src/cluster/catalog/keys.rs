@@ -273,6 +273,7 @@ mod tests {
             limits: Default::default(),
             is_revoked: false,
             keeps_made: false,
+            signing: None,
         })
     }
 

@@ -11,10 +11,11 @@
 
 use std::sync::Arc;
 
+use kinfold_attributes::schema::Schema;
 use serde::{Deserialize, Serialize};
 
 use super::consistency::{self, Consistency};
-use super::{Digest, Indexes, QuorumSize, table_spec, written};
+use super::{Digest, Indexes, QuorumSize, TableApi, table_spec, written};
 use crate::access::Limits;
 use crate::format::{self, FIRST};
 
@@ -76,6 +77,11 @@ pub struct TableDefinition {
     pub history: Option<u64>,
     #[serde(skip_serializing_if = "Indexes::is_empty")]
     pub indexes: Indexes,
+    #[serde(skip_serializing_if = "TableApi::is_default")]
+    pub api: TableApi,
+    /// What the DynamoDB API knows of its table.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub schema: Option<Arc<Schema>>,
     /// Represents a setting of the next release, for tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -105,6 +111,8 @@ impl Default for TableDefinition {
             moved_to: None,
             history: None,
             indexes: Indexes::default(),
+            api: TableApi::Kinfold,
+            schema: None,
             #[cfg(feature = "next-release")]
             next_release: None,
         }
@@ -145,6 +153,8 @@ pub enum Kind {
     Limits,
     /// Indexes by their names; see [`Indexes`].
     Indexes,
+    /// A [`Schema`], which people do not write.
+    Schema,
     /// A length of time, between these two.
     Span(&'static str, &'static str),
 }
@@ -283,6 +293,18 @@ pub const SETTINGS: &[SettingInfo] = &[
         since: 5,
         kind: Kind::Indexes,
         help: "All indexes of a strict table: by which fields of their values items are looked up",
+    },
+    SettingInfo {
+        name: "api",
+        since: 5,
+        kind: Kind::Word(&["kinfold", "dynamodb"]),
+        help: "Set by `CreateTable` of the DynamoDB API, through which alone the table is written then",
+    },
+    SettingInfo {
+        name: "schema",
+        since: 5,
+        kind: Kind::Schema,
+        help: "Set by the DynamoDB API: the keys, indexes, stream and tags of its table",
     },
     #[cfg(feature = "next-release")]
     SettingInfo {

@@ -81,7 +81,12 @@ fn parsed(json: &str) -> Option<Value> {
 
 /// Whether a table or reconciler may be called this.
 pub fn is_name(name: &str) -> bool {
-    (1..=MAX_NAME_BYTES).contains(&name.len())
+    name.len() <= MAX_NAME_BYTES && is_long_name(name)
+}
+
+/// Whether an index, or a table of the DynamoDB API, may be called this: they take up to 255 bytes.
+pub fn is_long_name(name: &str) -> bool {
+    (1..=255).contains(&name.len())
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
@@ -152,13 +157,17 @@ fn number(setting: &SettingInfo, said: &Map<String, Value>) -> Option<(u64, u64)
         Kind::Number { most } | Kind::Bytes { most, .. } => most,
         Kind::Copies => said.get("n")?.as_u64()?,
         Kind::Flag | Kind::Word(_) | Kind::Text | Kind::Digest | Kind::Span(..) => return None,
-        Kind::Limits | Kind::Indexes => return None,
+        Kind::Limits | Kind::Indexes | Kind::Schema => return None,
     };
     Some((said.get(setting.name)?.as_u64()?, most))
 }
 
 /// The definition with every number moved into the range that [`TableDefinition::check`] allows.
 fn nearest_possible(definition: TableDefinition) -> TableDefinition {
+    let definition = match definition.schema.clone() {
+        Some(schema) => definition.with_schema(schema),
+        None => definition,
+    };
     let mut said = definition.settled().to_json();
     // `n` comes before the settings that it limits.
     for setting in SETTINGS {
@@ -233,7 +242,7 @@ impl TableDefinition {
             None if self.reconciler_digest.is_some() => {
                 Err(TableSpecError::DigestWithoutReconciler)
             }
-            _ => self.check_consistency(),
+            _ => self.check_consistency().and_then(|()| self.check_api()),
         }
     }
 }

@@ -283,6 +283,7 @@ pub fn keys() -> Catalog {
             },
             is_revoked: false,
             keeps_made: false,
+            signing: None,
         };
         let change = CatalogChange::SetKey {
             id: KeyId([number; 10]),

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use kinfold_attributes::{Value, json};
 use serde_json::value::RawValue;
 
 /// The most bytes of a string, and digits of a number, that an index takes: they are a part of a key.
@@ -51,8 +52,29 @@ impl Field {
         }
     }
 
-    /// Reads what a JSON pointer (RFC 6901) names in a document.
+    /// The field of a key attribute of the DynamoDB API. Binaries go by their bytes, as strings do.
+    pub fn of_attribute(value: &Value) -> Result<Self, NoField> {
+        match (value, value.bytes()) {
+            (Value::Number(number), _) => Field::parse(&number.to_string()),
+            (_, None | Some([])) => Err(NoField::Other),
+            (_, Some(bytes)) => Ok(Field([&[STRING], bytes].concat())),
+        }
+    }
+
+    /// What comes right after it: as an end it includes this field, and as a start it leaves it out.
+    pub fn next(&self) -> Self {
+        Field([&self.0[..], &[0]].concat())
+    }
+
+    /// Reads what a JSON pointer (RFC 6901) names in a document; or, in an item of the DynamoDB API, the
+    /// attribute that is named like `N:price`, if it has that type. Such a field may be longer than
+    /// [`MAX_BYTES`].
     pub fn at(document: &str, pointer: &str) -> Result<Self, NoField> {
+        if let Some((wanted @ ("S" | "N" | "B"), name)) = pointer.split_once(':') {
+            let value = member(document, name).and_then(|it| json::read_value(it.as_bytes()).ok());
+            let value = value.filter(|value| value.type_name() == wanted);
+            return Field::of_attribute(&value.ok_or(NoField::Other)?);
+        }
         let mut steps = pointer.split('/').skip(1);
         let found = steps.try_fold(document, step);
         Field::parse(found.ok_or(NoField::Other)?)
@@ -61,6 +83,11 @@ impl Field {
     /// The bytes, which sort as the values do. Those of a string begin with those of its beginnings.
     pub fn bytes(&self) -> &[u8] {
         &self.0
+    }
+
+    /// Whether it is too long to sort by. What is only looked up is hashed.
+    pub(super) fn is_too_long(&self) -> bool {
+        self.is_string() && self.0.len() > 1 + MAX_BYTES
     }
 
     /// Whether it is a string.
@@ -77,9 +104,12 @@ fn step<'j>(json: &'j str, step: &str) -> Option<&'j str> {
         let elements: Vec<&RawValue> = serde_json::from_str(json).ok()?;
         return elements.get(place).map(|element| element.get());
     }
+    member(json, &step.replace("~1", "/").replace("~0", "~"))
+}
+
+fn member<'j>(json: &'j str, name: &str) -> Option<&'j str> {
     let members: BTreeMap<String, &RawValue> = serde_json::from_str(json).ok()?;
-    let name = step.replace("~1", "/").replace("~0", "~");
-    members.get(&name).map(|member| member.get())
+    members.get(name).map(|member| member.get())
 }
 
 /// The bytes of a JSON number, and how many digits it has: its sign, the place of its first digit, and

@@ -144,6 +144,9 @@ impl Index {
         let (table, partition_key, _) = key.parts();
         let mut first = self.head(&partition_key, fields.first());
         if self.sorts_by_first() || self.second.is_some() {
+            if fields.last().is_some_and(Field::is_too_long) {
+                return Err(self.second.as_ref().unwrap_or(&self.first));
+            }
             first.extend(fields.last().map_or(&[][..], Field::bytes));
         }
         let mut second = key.as_bytes()[size_of::<TableId>()..].to_vec();
@@ -179,7 +182,7 @@ impl Index {
             lookup.end.as_ref().map(with),
         );
         if let Some(value) = lookup.value.as_ref().filter(|_| self.sorts_by_first()) {
-            let next = [with(value), vec![0]].concat();
+            let next = with(&value.next());
             start = start.max(Some(with(value)));
             end = end.into_iter().chain([next]).min();
         }

@@ -42,7 +42,7 @@ const REPORT_EVERY_MS: u64 = 10_000;
 /// How much room a request takes in memory.
 pub(super) fn size_bytes(request: &Request) -> usize {
     let value = match &request.ask {
-        request::Ask::Put { value, .. } => value.len(),
+        request::Ask::Put { value, .. } | request::Ask::Edit(value) => value.len(),
         request::Ask::Operate { operation, .. } => operation.len(),
         request::Ask::Restore { item, .. } => item.value.len(),
         // Their answers are as long.

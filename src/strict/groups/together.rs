@@ -21,6 +21,10 @@ use super::serving::refuse;
 use super::shell::{Job, Served, Shell};
 use super::waits::Ready;
 
+/// How many bytes of values one entry may have, which has to fit into a frame. A short edit may leave a large
+/// item.
+const MAX_ENTRY_BYTES: usize = 16 << 20;
+
 /// A transaction whose items are being read.
 #[derive(Debug)]
 pub(super) struct Gathering {
@@ -263,7 +267,11 @@ impl Group {
         }
         let rows = self.rows_of_all(shell, of.name, &judged.writes, &met);
         judged.writes.extend(rows.ok_or(Refusal::Busy)?);
-        Ok(judged)
+        let bytes = judged.writes.iter().map(|write| write.change.value_bytes());
+        match bytes.sum() {
+            0..=MAX_ENTRY_BYTES => Ok(judged),
+            _ => Err(Refusal::Busy),
+        }
     }
 }
 

@@ -42,7 +42,7 @@ use super::request::{Ask, Name, Request, Response};
 /// The table of the home items. Tables of clients have the hashes of their names as ids.
 pub const HOMES: TableId = TableId(u64::MAX - 0x7478);
 
-/// The most items of a transaction.
+/// The most items of a client's transaction. The DynamoDB API adds one, for its token.
 pub const MAX_PARTS: usize = 100;
 
 /// How many names a try of a transaction takes: one for each of its items, and one for its home item.
@@ -162,7 +162,7 @@ impl Step {
     pub fn value_bytes(&self) -> usize {
         match self {
             Step::Claim { ask, .. } => match ask {
-                Ask::Put { value, .. } => value.len(),
+                Ask::Put { value, .. } | Ask::Edit(value) => value.len(),
                 Ask::Operate { operation, .. } => operation.len(),
                 _ => 0,
             },

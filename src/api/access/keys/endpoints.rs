@@ -66,6 +66,8 @@ impl Endpoint {
         {
           "type": "object",
           "properties": {
+            "aws_access_key_id": {"type": "string", "description": "With `aws`."},
+            "aws_secret_access_key": {"type": "string", "description": "With `aws`; shown once."},
             "key": {
               "type": "string",
               "description": "What its holder shows. It is in no other answer."
@@ -90,6 +92,10 @@ impl Endpoint {
           ]
         },
         "made_at": {"type": "string", "format": "date-time"}, "limits": {"$ref": "Limits"},
+        "signing": {
+          "type": "object",
+          "description": "The secret for the DynamoDB API, encrypted; only with `hashes=true`."
+        },
         "hash": {
           "type": "string",
           "description": "SHA-256 of the secret, in base64; only with `hashes=true`."
@@ -198,7 +204,8 @@ impl Endpoint {
             "How long it is good for, like `90d`, or until when (RFC 3339); `null`: no end."
           ]
         },
-        "limits": {"$ref": "Limits"}
+        "limits": {"$ref": "Limits"},
+        "aws": {"type": "boolean", "description": "A new key gets a secret for the DynamoDB API."}
       },
       "additionalProperties": false
     },
@@ -223,6 +230,7 @@ impl Endpoint {
         "name": {"type": "string"}, "allow": {"type": "array", "items": {"type": "string"}},
         "expires": {"type": ["string", "null"], "format": "date-time"},
         "limits": {"$ref": "Limits"},
+        "signing": {"type": "object", "description": "As `hashes=true` gives it."},
         "hash": {
           "type": "string",
           "description": "SHA-256 of the secret, in base64; only with `hashes=true`."

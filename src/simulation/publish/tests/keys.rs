@@ -15,6 +15,7 @@ fn key(number: u8, change: u64) -> Box<Key> {
         limits: Default::default(),
         is_revoked: false,
         keeps_made: false,
+        signing: None,
     })
 }
 

@@ -1,0 +1,198 @@
+//! Decimal numbers with up to 38 significant digits, from 1E-130 to below 1E+126, and zero.
+//!
+//! Promises: equal values have one form, so `1` and `1.0` are one key; nothing is ever rounded; the bytes of
+//! [`Number::sortable`] are in the order of the values.
+
+use std::cmp::Ordering;
+use std::fmt;
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
+
+use crate::Fault;
+
+/// The most significant digits.
+const MAX_DIGITS: usize = 38;
+/// The least and the greatest [`Number::point`].
+const MIN_POINT: i64 = -129;
+const MAX_POINT: i64 = 126;
+
+/// A number: `0.digits` times ten to the power of `point`.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Number {
+    is_negative: bool,
+    /// Without zeros at either end; none for zero.
+    digits: String,
+    point: i16,
+}
+
+impl Number {
+    /// The number `0.digits` times ten to the power of `point`; the digits may have zeros at their ends.
+    fn new(is_negative: bool, digits: &str, point: i64) -> Result<Self, Fault> {
+        let significant = digits.trim_start_matches('0');
+        let point = point - (digits.len() - significant.len()) as i64;
+        let significant = significant.trim_end_matches('0');
+        match point {
+            _ if significant.is_empty() => Ok(Number::default()),
+            _ if significant.len() > MAX_DIGITS => Err(Fault::TooManyDigits),
+            ..MIN_POINT => Err(Fault::Underflow),
+            MIN_POINT..=MAX_POINT => Ok(Number {
+                is_negative,
+                digits: significant.to_owned(),
+                point: point as i16,
+            }),
+            _ => Err(Fault::Overflow),
+        }
+    }
+
+    /// How many bytes it adds to the size of an item.
+    pub fn size(&self) -> usize {
+        let whole = self.digits.len().min(self.point.max(0) as usize);
+        let fraction = self.digits.len() - whole;
+        1 + whole.div_ceil(2) + fraction.div_ceil(2) + usize::from(self.is_negative)
+    }
+
+    /// The same number with the other sign.
+    pub fn negated(&self) -> Self {
+        Number {
+            is_negative: !self.is_negative && !self.digits.is_empty(),
+            ..self.clone()
+        }
+    }
+
+    /// The exact sum, or why there is no such number.
+    pub fn plus(&self, other: &Self) -> Result<Self, Fault> {
+        let (large, small) = match self.compare_magnitudes(other) {
+            Ordering::Less => (other, self),
+            _ => (self, other),
+        };
+        if small.digits.is_empty() {
+            return Ok(large.clone());
+        }
+        let last = |number: &Self| i64::from(number.point) - number.digits.len() as i64;
+        let sign = if large.is_negative == small.is_negative {
+            1
+        } else {
+            -1
+        };
+        let point = i64::from(large.point) + 1;
+        let (mut digits, mut carry) = (Vec::new(), 0);
+        for power in last(large).min(last(small))..point {
+            let sum = large.digit(power) + sign * small.digit(power) + carry;
+            digits.push(char::from(b'0' + sum.rem_euclid(10) as u8));
+            carry = sum.div_euclid(10);
+        }
+        let digits: String = digits.into_iter().rev().collect();
+        Number::new(large.is_negative, &digits, point)
+    }
+
+    /// The digit that stands for this power of ten.
+    fn digit(&self, power: i64) -> i8 {
+        let place = usize::try_from(i64::from(self.point) - 1 - power).ok();
+        let digit = place.and_then(|place| self.digits.as_bytes().get(place));
+        digit.map_or(0, |digit| (digit - b'0') as i8)
+    }
+
+    fn compare_magnitudes(&self, other: &Self) -> Ordering {
+        let rank = |number: &Self| (!number.digits.is_empty(), number.point);
+        let by_rank = rank(self).cmp(&rank(other));
+        by_rank.then_with(|| self.digits.cmp(&other.digits))
+    }
+
+    /// The number times a million, without its fraction; none if that is negative or beyond 64 bits.
+    pub fn millionths(&self) -> Option<u64> {
+        let powers = (-6..i64::from(self.point)).rev();
+        let mut digits = powers.map(|power| self.digit(power) as u64);
+        let whole = digits.try_fold(0u64, |sum, digit| sum.checked_mul(10)?.checked_add(digit));
+        whole.filter(|_| !self.is_negative)
+    }
+
+    /// Printable bytes in the order of the values: a sign, the place of the point, and the digits.
+    pub fn sortable(&self) -> Vec<u8> {
+        let place = i64::from(self.point) - MIN_POINT;
+        match (self.digits.is_empty(), self.is_negative) {
+            (true, _) => b"o".to_vec(),
+            (false, false) => format!("p{place:03}{}", self.digits).into_bytes(),
+            (false, true) => {
+                let mut bytes = format!("n{:03}", 999 - place).into_bytes();
+                bytes.extend(self.digits.bytes().map(|digit| b'0' + (b'9' - digit)));
+                // The end is marked, so that a longer number comes before its beginning.
+                bytes.push(b'~');
+                bytes
+            }
+        }
+    }
+}
+
+impl From<usize> for Number {
+    fn from(count: usize) -> Self {
+        let digits = count.to_string();
+        Number::new(false, &digits, digits.len() as i64).expect("it has twenty digits at most")
+    }
+}
+
+impl FromStr for Number {
+    type Err = Fault;
+
+    fn from_str(text: &str) -> Result<Self, Fault> {
+        let unsigned = |text| str::strip_prefix(text, ['+', '-']).unwrap_or(text);
+        let (mantissa, exponent) = text.split_once(['e', 'E']).unwrap_or((text, "0"));
+        let (digits, power) = (unsigned(mantissa), unsigned(exponent));
+        let (whole, fraction) = digits.split_once('.').unwrap_or((digits, ""));
+        let digits = [whole, fraction].concat();
+        let are_digits =
+            |text: &str| !text.is_empty() && text.bytes().all(|it| it.is_ascii_digit());
+        if !are_digits(&digits) || !are_digits(power) {
+            return Err(Fault::NoNumber(text.to_owned()));
+        }
+        // No number of digits makes up for an exponent that does not fit.
+        let power = i64::from(power.parse::<u32>().unwrap_or(u32::MAX));
+        let power = if exponent.starts_with('-') {
+            -power
+        } else {
+            power
+        };
+        Number::new(text.starts_with('-'), &digits, whole.len() as i64 + power)
+    }
+}
+
+/// The plain form; but with an exponent where that would have more than 38 digits, which boto3 refuses.
+impl fmt::Display for Number {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (digits, point) = (&self.digits, i64::from(self.point));
+        let count = digits.len() as i64;
+        if self.is_negative {
+            f.write_str("-")?;
+        }
+        if digits.is_empty() {
+            f.write_str("0")
+        } else if point.max(count).max(count - point) > MAX_DIGITS as i64 {
+            let (first, rest) = digits.split_at(1);
+            let dot = if rest.is_empty() { "" } else { "." };
+            write!(f, "{first}{dot}{rest}E{:+}", point - 1)
+        } else if point <= 0 {
+            write!(f, "0.{digits:0>width$}", width = (count - point) as usize)
+        } else if point >= count {
+            write!(f, "{digits:0<width$}", width = point as usize)
+        } else {
+            let (whole, fraction) = digits.split_at(point as usize);
+            write!(f, "{whole}.{fraction}")
+        }
+    }
+}
+
+impl Ord for Number {
+    fn cmp(&self, other: &Self) -> Ordering {
+        match (self.is_negative, other.is_negative) {
+            (false, false) => self.compare_magnitudes(other),
+            (true, true) => other.compare_magnitudes(self),
+            (mine, theirs) => theirs.cmp(&mine),
+        }
+    }
+}
+
+impl PartialOrd for Number {
+    fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}

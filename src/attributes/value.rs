@@ -1,0 +1,102 @@
+//! The values of attributes, and the sizes that limits and costs go by.
+
+use std::cmp::Ordering;
+use std::collections::{BTreeMap, BTreeSet};
+
+use serde::{Deserialize, Serialize};
+
+use crate::Number;
+
+/// The largest item, by [`size_of_item`].
+pub const MAX_ITEM_BYTES: usize = 400 << 10;
+/// The most levels of a value, of which the attribute's own value is the first.
+pub(crate) const MAX_LEVELS: usize = 32;
+
+/// An item, a key, or the members of a map.
+pub type Attributes = BTreeMap<String, Value>;
+
+/// The value of an attribute. Sets are never empty.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Value {
+    String(String),
+    Number(Number),
+    Binary(Vec<u8>),
+    Boolean(bool),
+    Null,
+    Strings(BTreeSet<String>),
+    Numbers(BTreeSet<Number>),
+    Binaries(BTreeSet<Vec<u8>>),
+    List(Vec<Value>),
+    Map(Attributes),
+}
+
+/// The size of an item with its names, as DynamoDB counts it.
+pub fn size_of_item(item: &Attributes) -> usize {
+    let sizes = item.iter().map(|(name, value)| name.len() + value.size());
+    sizes.sum()
+}
+
+impl Value {
+    /// The names of all types.
+    pub const TYPES: [&str; 10] = ["S", "N", "B", "BOOL", "NULL", "SS", "NS", "BS", "L", "M"];
+
+    /// The name of its type.
+    pub fn type_name(&self) -> &'static str {
+        match self {
+            Value::String(_) => "S",
+            Value::Number(_) => "N",
+            Value::Binary(_) => "B",
+            Value::Boolean(_) => "BOOL",
+            Value::Null => "NULL",
+            Value::Strings(_) => "SS",
+            Value::Numbers(_) => "NS",
+            Value::Binaries(_) => "BS",
+            Value::List(_) => "L",
+            Value::Map(_) => "M",
+        }
+    }
+
+    /// How many bytes it adds to the size of an item.
+    pub fn size(&self) -> usize {
+        match self {
+            Value::String(text) => text.len(),
+            Value::Number(number) => number.size(),
+            Value::Binary(bytes) => bytes.len(),
+            Value::Boolean(_) | Value::Null => 1,
+            Value::Strings(set) => set.iter().map(String::len).sum(),
+            Value::Numbers(set) => set.iter().map(Number::size).sum(),
+            Value::Binaries(set) => set.iter().map(Vec::len).sum(),
+            Value::List(list) => 3 + list.len() + list.iter().map(Value::size).sum::<usize>(),
+            Value::Map(map) => 3 + map.len() + size_of_item(map),
+        }
+    }
+
+    /// How many levels it has.
+    pub(crate) fn levels(&self) -> usize {
+        let below = match self {
+            Value::List(list) => list.iter().map(Value::levels).max(),
+            Value::Map(map) => map.values().map(Value::levels).max(),
+            _ => None,
+        };
+        1 + below.unwrap_or(0)
+    }
+
+    /// The order of two strings, two numbers or two binaries; other values have none.
+    pub fn order(&self, other: &Value) -> Option<Ordering> {
+        match (self, other) {
+            (Value::String(one), Value::String(other)) => Some(one.cmp(other)),
+            (Value::Number(one), Value::Number(other)) => Some(one.cmp(other)),
+            (Value::Binary(one), Value::Binary(other)) => Some(one.cmp(other)),
+            _ => None,
+        }
+    }
+
+    /// The bytes of a string or a binary.
+    pub fn bytes(&self) -> Option<&[u8]> {
+        match self {
+            Value::String(text) => Some(text.as_bytes()),
+            Value::Binary(bytes) => Some(bytes),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,425 @@
+//! All errors of this API. Each text is one line of the table below, so a change of Amazon's wording is a change
+//! of that line.
+//!
+//! Programs and their tests look for Amazon's phrases, so those are kept to the letter, double spaces included.
+//! Errors that Amazon does not have say what the caller can do.
+
+use std::fmt::Display;
+
+use hyper::StatusCode;
+use kinfold_api::problem::Problem;
+use kinfold_attributes::Fault;
+use kinfold_protocol::strict::request::Refusal;
+
+use crate::reply::Reply;
+
+pub type Result<T> = std::result::Result<T, Error>;
+
+/// The types of errors.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Kind {
+    Validation,
+    /// A validation error that depends on the table or the item: in a transaction it is a reason to cancel.
+    Misfit,
+    Serialization,
+    UnknownOperation,
+    MissingToken,
+    IncompleteSignature,
+    InvalidSignature,
+    UnrecognizedClient,
+    AccessDenied,
+    TooLarge,
+    NotFound,
+    InUse,
+    LimitExceeded,
+    ConditionFailed,
+    Duplicate,
+    Canceled,
+    Conflict,
+    TokenMismatch,
+    ExpiredIterator,
+    Trimmed,
+    Throttling,
+    Internal,
+}
+
+#[derive(Debug)]
+pub struct Error {
+    pub kind: Kind,
+    pub message: String,
+    /// Further members of its JSON.
+    pub more: Reply,
+}
+
+impl Kind {
+    /// What SDKs go by.
+    pub fn name(self) -> &'static str {
+        match self {
+            Kind::Validation | Kind::Misfit => "ValidationException",
+            Kind::Serialization => "SerializationException",
+            Kind::UnknownOperation => "UnknownOperationException",
+            Kind::MissingToken => "MissingAuthenticationTokenException",
+            Kind::IncompleteSignature => "IncompleteSignatureException",
+            Kind::InvalidSignature => "InvalidSignatureException",
+            Kind::UnrecognizedClient => "UnrecognizedClientException",
+            Kind::AccessDenied => "AccessDeniedException",
+            Kind::TooLarge => "RequestEntityTooLargeException",
+            Kind::NotFound => "ResourceNotFoundException",
+            Kind::InUse => "ResourceInUseException",
+            Kind::LimitExceeded => "LimitExceededException",
+            Kind::ConditionFailed => "ConditionalCheckFailedException",
+            Kind::Duplicate => "DuplicateItemException",
+            Kind::Canceled => "TransactionCanceledException",
+            Kind::Conflict => "TransactionConflictException",
+            Kind::TokenMismatch => "IdempotentParameterMismatchException",
+            Kind::ExpiredIterator => "ExpiredIteratorException",
+            Kind::Trimmed => "TrimmedDataAccessException",
+            Kind::Throttling => "ThrottlingException",
+            Kind::Internal => "InternalServerError",
+        }
+    }
+
+    /// Whether the client is not known, or lacks a right.
+    pub fn is_of_access(self) -> bool {
+        use Kind::*;
+        matches!(
+            self,
+            MissingToken
+                | IncompleteSignature
+                | InvalidSignature
+                | UnrecognizedClient
+                | AccessDenied
+        )
+    }
+
+    fn prefix(self) -> &'static str {
+        match self {
+            Kind::Validation | Kind::Misfit => "com.amazon.coral.validate",
+            Kind::Serialization | Kind::UnknownOperation => "com.amazon.coral.service",
+            _ if self.is_of_access() => "com.amazon.coral.service",
+            _ => "com.amazonaws.dynamodb.v20120810",
+        }
+    }
+
+    pub fn status(self) -> StatusCode {
+        match self {
+            Kind::Internal => StatusCode::INTERNAL_SERVER_ERROR,
+            Kind::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
+            _ => StatusCode::BAD_REQUEST,
+        }
+    }
+
+    /// Its name as the reason of one action among several.
+    pub fn code(self) -> &'static str {
+        match self {
+            Kind::Validation | Kind::Misfit | Kind::Serialization => "ValidationError",
+            Kind::Throttling => "ThrottlingError",
+            other => other.name().trim_end_matches("Exception"),
+        }
+    }
+}
+
+impl Error {
+    /// The body of its answer.
+    pub fn reply(self) -> Reply {
+        let member = match self.kind {
+            Kind::Canceled | Kind::Serialization => "Message",
+            _ => "message",
+        };
+        let name = format!("{}#{}", self.kind.prefix(), self.kind.name());
+        self.more.with("__type", name).with(member, self.message)
+    }
+
+    /// The same with a further member, which is JSON already.
+    pub fn showing(self, name: &str, json: Option<&str>) -> Self {
+        let more = self.more.with_json(name, json);
+        Error { more, ..self }
+    }
+}
+
+/// Makes a function of each line: its name, what it takes, the type of the error, and the text.
+macro_rules! errors {
+    ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
+        pub fn $name($($part: impl Display),*) -> Error {
+            let message = std::fmt::format(format_args!($text $(, $part = $part)*));
+            Error { kind: Kind::$kind, message, more: Reply::default() }
+        }
+    )*};
+}
+
+errors! {
+    // The wire.
+    malformed(why) Serialization "{why}";
+    unknown_operation(target) UnknownOperation "kinfold does not have the operation '{target}'";
+    body_too_large() TooLarge "The request is larger than 16 MB";
+    signed_twice() InvalidSignature "Found both 'X-Amz-Algorithm' as a query-string param and 'Authorization' as HTTP header.";
+    unsigned() MissingToken "Request is missing Authentication Token";
+    signature_lacks(part) IncompleteSignature "Authorization header requires '{part}' parameter.";
+    signature_expired(signed, now) InvalidSignature "Signature expired: {signed} is more than 15 min. away from {now}";
+    host_unsigned() InvalidSignature "'Host' must be a 'SignedHeader' in the AWS Authorization.";
+    wrong_scope(wanted) InvalidSignature "Credential should be scoped to {wanted}.";
+    unknown_key() UnrecognizedClient "The security token included in the request is invalid.";
+    wrong_signature() InvalidSignature "The request signature we calculated does not match the signature you provided. Check your AWS Secret Access Key and signing method.";
+    denied(why) AccessDenied "{why}";
+    throttled(why) Throttling "{why}";
+    internal(why) Internal "{why}";
+
+    // Members of requests.
+    out_of_bounds(count, errors, all) Validation "{count} validation {errors} detected: {all}";
+    breaks(value, place, constraint) Validation "Value {value}at '{place}' failed to satisfy constraint: {constraint}";
+    is_null() Validation "Member must not be null";
+    not_among(words) Validation "Member must satisfy enum value set: [{words}]";
+    below(what, least) Validation "Member must have {what} greater than or equal to {least}";
+    above(what, most) Validation "Member must have {what} less than or equal to {most}";
+    bad_letters() Validation "Member must satisfy regular expression pattern: [a-zA-Z0-9_.-]+";
+    map_value(most, least) Validation "Map value must satisfy constraint: [{most}, {least}]";
+    required(member) Validation "The parameter '{member}' is required but was not present in the request";
+    invalid(why) Validation "One or more parameter values were invalid: {why}";
+
+    // Values.
+    no_type() Validation "Supplied AttributeValue is empty, must contain exactly one of the supported datatypes";
+    several_types() Validation "Supplied AttributeValue has more than one datatypes set, must contain exactly one of the supported datatypes";
+    null_is_false() Validation "One or more parameter values were invalid: Null attribute value types must have the value of true";
+    empty_set(of) Validation "One or more parameter values were invalid: An {of} set  may not be empty";
+    empty_binary_set() Validation "One or more parameter values were invalid: Binary sets should not be empty";
+    duplicates(members) Validation "One or more parameter values were invalid: Input collection [{members}] contains duplicates.";
+    no_number(text) Validation "The parameter cannot be converted to a numeric value: {text}";
+    too_many_digits() Validation "Attempting to store more than 38 significant digits in a Number";
+    overflow() Validation "Number overflow. Attempting to store a number with magnitude larger than supported range";
+    underflow() Validation "Number underflow. Attempting to store a number with magnitude smaller than supported range";
+    too_deep() Validation "Nesting Levels have exceeded supported limits";
+    bad_name() Validation "One or more parameter values were invalid: Empty attribute name, or one of more than 65535 bytes";
+    item_too_large() Validation "Item size has exceeded the maximum allowed size";
+
+    // Expressions. `member` is the one that has the expression.
+    mixed(legacy, modern) Validation "Can not use both expression and non-expression parameters in the same request: Non-expression parameters: {{{legacy}}} Expression parameters: {{{modern}}}";
+    names_alone() Validation "ExpressionAttributeNames can only be specified when using expressions";
+    values_alone(members, are) Validation "ExpressionAttributeValues can only be specified when using expressions: {members} {are} null";
+    no_placeholders(member) Validation "{member} must not be empty";
+    bad_placeholder(member, key) Validation "{member} contains invalid key: Syntax error; key: \"{key}\"";
+    empty_name(key) Validation "ExpressionAttributeNames contains invalid value: Empty attribute name for key {key}";
+    bad_value(why, key) Validation "ExpressionAttributeValues contains invalid value: {why} for key {key}";
+    unused(member, keys) Validation "Value provided in {member} unused in expressions: keys: {{{keys}}}";
+    in_expression(member, why) Validation "Invalid {member}: {why}";
+    empty_expression() Validation "The expression can not be empty;";
+    expression_too_long(bytes) Validation "Expression size has exceeded the maximum allowed size; expression size: {bytes}";
+    substitutions_too_long() Validation "The combined length of all substitution variables has exceeded 2 MB";
+    too_many_operators() Validation "The expression contains too many operators; operator count: more than 300";
+    syntax(token, near) Validation "Syntax error; token: \"{token}\", near: \"{near}\"";
+    reserved(word) Validation "Attribute name is a reserved keyword; reserved keyword: {word}";
+    undefined_name(name) Validation "An expression attribute name used in the document path is not defined; attribute name: {name}";
+    undefined_value(name) Validation "An expression attribute value used in expression is not defined; attribute value: {name}";
+    redundant_brackets() Validation "The expression has redundant parentheses;";
+    unknown_function(name) Validation "Invalid function name; function: {name}";
+    misplaced_function(name) Validation "The function is not allowed to be used this way in an expression; function: {name}";
+    operand_count(name, count) Validation "Incorrect number of operands for operator or function; operator or function: {name}, number of operands: {count}";
+    operand_type(name, actual) Validation "Incorrect operand type for operator or function; operator or function: {name}, operand type: {actual}";
+    needs_path(name) Validation "Operator or function requires a document path; operator or function: {name}";
+    same_operands(name, path) Validation "The first operand must be distinct from the remaining operands for this operator or function; operator: {name}, first operand: {path}";
+    unknown_type(name) Validation "Invalid attribute type name found; type: {name}, valid types: {{B,NULL,SS,BOOL,L,BS,N,NS,S,M}}";
+    bounds_reversed() Validation "The BETWEEN operator requires upper bound to be greater than or equal to lower bound;";
+    bounds_differ() Validation "The BETWEEN operator requires same data type for lower and upper bounds;";
+    too_many_choices(count) Validation "The IN operator is provided with too many operands; number of operands: {count}";
+    section_twice(name) Validation "The \"{name}\" section can only be used once in an update expression;";
+    paths_meet(how, one, other) Validation "Two document paths {how} with each other; must remove or rewrite one of these paths; path one: {one}, path two: {other}";
+    path_too_deep(levels) Validation "The document path has too many nesting levels; nesting levels: {levels}";
+    argument_count(operator) Validation "One or more parameter values were invalid: Invalid number of argument(s) for the {operator} ComparisonOperator";
+    argument_type(operator, actual) Validation "One or more parameter values were invalid: ComparisonOperator {operator} is not valid for {actual} AttributeValue type";
+    expected_mixed(attribute) Validation "One or more parameter values were invalid: Value or Exists cannot be used with ComparisonOperator and AttributeValueList for Attribute: {attribute}";
+    expected_value(must, exists, attribute) Validation "One or more parameter values were invalid: Value {must} when Exists is {exists} for Attribute: {attribute}";
+    action_lacks_value() Validation "One or more parameter values were invalid: Only DELETE action is allowed when no attribute value is specified";
+    action_type(action, actual) Validation "One or more parameter values were invalid: {action} action with value is not supported for the type {actual}";
+    attribute_twice(name) Validation "One or more parameter values were invalid: Duplicate value in attribute name: {name}";
+
+    // Items.
+    bad_return_values() Validation "ReturnValues can only be ALL_OLD or NONE";
+    no_table() NotFound "Requested resource not found";
+    not_yet(why) NotFound "Requested resource not found: {why}";
+    key_mismatch() Misfit "The provided key element does not match the schema";
+    key_missing(name) Misfit "One or more parameter values were invalid: Missing the key {name} in the item";
+    key_type(name, expected, actual) Misfit "One or more parameter values were invalid: Type mismatch for key {name} expected: {expected} actual: {actual}";
+    key_empty(of, name) Validation "One or more parameter values are not valid. The AttributeValue for a key attribute cannot contain an empty {of} value. Key: {name}";
+    partition_key_too_long() Validation "One or more parameter values were invalid: Size of hashkey has exceeded the maximum size limit of2048 bytes";
+    sort_key_too_long() Validation "One or more parameter values were invalid: Aggregated size of all range keys has exceeded the size limit of 1024 bytes";
+    key_updated(name) Validation "One or more parameter values were invalid: Cannot update attribute {name}. This attribute is part of the key";
+    index_key_type(name, expected, actual, index) Misfit "One or more parameter values were invalid: Type mismatch for Index Key {name} Expected: {expected} Actual: {actual} IndexName: {index}";
+    index_key_empty(of, index, name) Validation "One or more parameter values are not valid. A value specified for a secondary index key is not supported. The AttributeValue for a key attribute cannot contain an empty {of} value. IndexName: {index}, IndexKey: {name}";
+    index_key_too_long(name, bytes, most, index) Validation "One or more parameter values were invalid: Size limit exceeded for Index Key {name} Actual Size: {bytes} bytes Max Size: {most} bytes IndexName: {index}";
+    condition_failed() ConditionFailed "The conditional request failed";
+    grew_too_large() Misfit "Item size to update has exceeded the maximum allowed size";
+    missing_operand() Misfit "The provided expression refers to an attribute that does not exist in the item";
+    wrong_operand() Misfit "An operand in the update expression has an incorrect data type";
+    no_such_place() Misfit "The document path provided in the update expression is invalid for update";
+    conflict() Conflict "Transaction is ongoing for the item";
+    no_majority() Internal "No majority of the item's nodes answered in time, and nothing was changed; try again";
+    outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
+    report_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
+
+    // Batches and transactions.
+    no_request_items(operation) Validation "The requestItems parameter is required for {operation}";
+    too_many_items(operation) Validation "Too many items requested for the {operation} call";
+    key_twice() Validation "Provided list of item keys contains duplicates";
+    one_action(actions) Validation "Each request must contain exactly one of {actions}";
+    item_twice() Validation "Transaction request cannot include multiple operations on one item";
+    transaction_too_large() Validation "Transaction request cannot be larger than 4 MB";
+    canceled(codes) Canceled "Transaction cancelled, please refer cancellation reasons for specific reasons [{codes}]";
+    token_mismatch() TokenMismatch "Request parameters do not match the earlier request with the same ClientRequestToken";
+
+    // Query and Scan.
+    no_key_condition() Validation "Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.";
+    key_operator(operator) Validation "Invalid operator used in KeyConditionExpression: {operator}";
+    key_condition_twice() Validation "KeyConditionExpressions must only contain one condition per key";
+    key_condition_lacks(name) Validation "Query condition missed key schema element: {name}";
+    key_condition_unsupported() Validation "Query key condition not supported";
+    key_condition_type() Validation "One or more parameter values were invalid: Condition parameter type does not match schema type";
+    key_in_filter(name) Validation "Filter Expression can only contain non-primary key attributes: Primary key attribute: {name}";
+    no_index(name) Validation "The table does not have the specified index: {name}";
+    index_filling(name) Validation "Cannot read from backfilling global secondary index: {name}";
+    strong_read_of_index() Validation "Consistent reads are not supported on global secondary indexes";
+    select_with_projection(select) Validation "Cannot specify the AttributesToGet or ProjectionExpression when choosing to get {select}";
+    select_lacks_projection() Validation "Must specify the AttributesToGet or ProjectionExpression when choosing to get SPECIFIC_ATTRIBUTES";
+    select_needs_index() Validation "ALL_PROJECTED_ATTRIBUTES can be used only when Querying using an IndexName";
+    select_beyond_index(name) Validation "One or more parameter values were invalid: Select type ALL_ATTRIBUTES is not supported for global secondary index {name} because its projection type is not ALL";
+    bad_start(why) Validation "The provided starting key is invalid: {why}";
+    start_outside() Validation "The provided starting key is outside query boundaries based on provided conditions";
+    start_in_other_segment() Validation "The provided starting key is invalid: Invalid ExclusiveStartKey. Please use ExclusiveStartKey with correct Segment.";
+    no_total_segments() Validation "The TotalSegments parameter is required but was not present in the request when Segment parameter is present";
+    no_segment() Validation "The Segment parameter is required but was not present in the request when parameter TotalSegments is present";
+    segment_beyond(segment, total) Validation "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {segment} is not less than TotalSegments: {total}";
+
+    // Tables.
+    no_table_called(name) NotFound "Requested resource not found: Table: {name} not found";
+    table_exists(name) InUse "Table already exists: {name}";
+    name_taken(name) InUse "Table already exists: {name} is a table of kinfold's own API; choose another name";
+    limit_exceeded(why) LimitExceeded "{why}";
+    key_order(which, wanted) Validation "Invalid KeySchema: The {which} KeySchemaElement is not a {wanted} key type";
+    keys_undefined() Validation "Invalid KeySchema: Some index key attribute have no definition";
+    key_undefined(name, defined) Validation "One or more parameter values were invalid: Some index key attributes are not defined in AttributeDefinitions. Keys: [{name}], AttributeDefinitions: [{defined}]";
+    same_keys() Validation "Both the Hash Key and the Range Key element in the KeySchema have the same name";
+    unused_definitions() Validation "One or more parameter values were invalid: Number of attributes in KeySchema does not exactly match number of attributes defined in AttributeDefinitions";
+    redefined(name) Validation "One or more parameter values were invalid: The attribute {name} is defined twice, or with another type than it has";
+    no_throughput() Validation "One or more parameter values were invalid: ReadCapacityUnits and WriteCapacityUnits must both be specified when BillingMode is PROVISIONED";
+    no_index_throughput(name) Validation "One or more parameter values were invalid: ProvisionedThroughput must be specified for index: {name}";
+    needless_throughput() Validation "One or more parameter values were invalid: Neither ReadCapacityUnits nor WriteCapacityUnits can be specified when BillingMode is PAY_PER_REQUEST";
+    same_throughput() Validation "The provisioned throughput for the table will not change. The requested value equals the current value.";
+    no_indexes(member) Validation "One or more parameter values were invalid: List of {member} is empty";
+    local_needs_sort_key() Validation "One or more parameter values were invalid: Table KeySchema does not have a range key, which is required when specifying a LocalSecondaryIndex";
+    local_lacks_sort_key(name) Validation "One or more parameter values were invalid: Index KeySchema does not have a range key for index: {name}";
+    local_elsewhere(name) Validation "One or more parameter values were invalid: Index KeySchema does not have the same leading hash key as table KeySchema for index: {name}";
+    index_twice(name) Validation "One or more parameter values were invalid: Duplicate index name: {name}";
+    index_exists() Validation "One or more parameter values were invalid: Attempting to create an index which already exists";
+    no_index_called(name) NotFound "Requested resource not found: Index: {name} not found";
+    too_many(what, most) Validation "One or more parameter values were invalid: Number of {what} exceeds per-table limit of {most}";
+    one_index_a_call() LimitExceeded "Subscriber limit exceeded: Only 1 online index can be created or deleted simultaneously per table";
+    bad_projection(of, are) Validation "One or more parameter values were invalid: ProjectionType is {of}, but NonKeyAttributes is {are}";
+    nothing_to_update() Validation "At least one of ProvisionedThroughput, BillingMode, UpdateStreamEnabled, GlobalSecondaryIndexUpdates or SSESpecification or ReplicaUpdates is required";
+    no_replicas() Validation "kinfold has no global tables; leave out ReplicaUpdates, and spread the cluster's nodes over zones instead";
+    protected() Validation "Resource cannot be deleted as it is currently protected against deletion. Disable deletion protection first.";
+    stream_is(so) Validation "Table already has {so} stream";
+    stream_lacks_view() Validation "One or more parameter values were invalid: StreamViewType must be specified if, and only if, StreamEnabled is true";
+    expiry_is(so) Validation "TimeToLive is already {so}";
+    expiry_by_other() Validation "TimeToLive is active on a different AttributeName";
+    bad_arn(arn) Validation "Invalid TableArn: Invalid ResourceArn provided as input {arn}";
+    no_tags_of(arn) AccessDenied "Not authorized to perform: dynamodb:ListTagsOfResource on resource: {arn}";
+
+    // Streams.
+    no_stream(arn) NotFound "Requested resource not found: Stream: {arn} not found";
+    no_shard(id) NotFound "Requested resource not found: Shard: {id} does not exist";
+    bad_sequence_number() Validation "Invalid SequenceNumber: AT_SEQUENCE_NUMBER and AFTER_SEQUENCE_NUMBER need one of this shard, and the other types take none";
+    bad_iterator() Validation "Invalid ShardIterator";
+    iterator_expired() ExpiredIterator "Iterator expired. It was created more than 15 minutes ago; get another one with GetShardIterator";
+    trimmed() Trimmed "The operation attempted to read past the oldest stream record in a shard";
+
+    // PartiQL.
+    bad_statement(why) Validation "Statement wasn't well formed, can't be processed: {why}";
+    parameter_count() Validation "Number of parameters in request and statement don't match.";
+    bad_set() Validation "A set has one member at least, and all are strings, or numbers, or binaries, each of them once";
+    where_lacks_key() Validation "Where clause does not contain a mandatory equality on all key attributes";
+    bad_order() Validation "ORDER BY takes the sort key, in a statement whose WHERE clause names the partition key";
+    bad_next_token() Validation "NextToken does not match request";
+    reads_and_writes() Validation "Read and write requests together in the same call are not supported";
+    check_alone() Validation "EXISTS can only be used in ExecuteTransaction write requests.";
+    duplicate_item() Duplicate "Duplicate primary key exists in table";
+}
+
+impl From<Fault> for Error {
+    fn from(fault: Fault) -> Self {
+        match fault {
+            Fault::Malformed(why) => malformed(why),
+            Fault::NoType => no_type(),
+            Fault::SeveralTypes => several_types(),
+            Fault::NullIsFalse => null_is_false(),
+            Fault::EmptySet(of) if of == "BS" => empty_binary_set(),
+            Fault::EmptySet(of) => empty_set(if of == "SS" { "string" } else { "number" }),
+            Fault::Duplicates(_, members) => duplicates(members),
+            Fault::NoNumber(text) => no_number(text),
+            Fault::TooManyDigits => too_many_digits(),
+            Fault::Overflow => overflow(),
+            Fault::Underflow => underflow(),
+            Fault::TooDeep => too_deep(),
+            Fault::BadName => bad_name(),
+            Fault::GrewTooLarge => grew_too_large(),
+            Fault::MissingOperand => missing_operand(),
+            Fault::WrongOperand => wrong_operand(),
+            Fault::NoSuchPlace => no_such_place(),
+            Fault::IndexKeyType {
+                index,
+                attribute,
+                expected,
+                actual,
+            } => index_key_type(attribute, expected, actual, index),
+            Fault::IndexKeyEmpty {
+                index,
+                attribute,
+                is_binary,
+            } => index_key_empty(
+                if is_binary { "binary" } else { "string" },
+                index,
+                attribute,
+            ),
+            Fault::IndexKeyTooLong {
+                index,
+                attribute,
+                bytes,
+                most,
+            } => index_key_too_long(attribute, bytes, most, index),
+        }
+    }
+}
+
+impl From<Refusal> for Error {
+    fn from(refusal: Refusal) -> Self {
+        match refusal {
+            Refusal::QuorumUnmet { may_be_done: false } => no_majority(),
+            Refusal::QuorumUnmet { may_be_done: true } => outcome_unknown(),
+            Refusal::Overloaded => throttled(refusal),
+            Refusal::Busy => conflict(),
+            Refusal::TableGone => no_table(),
+            Refusal::ChangesGone => trimmed(),
+            Refusal::ValueRefused(why) => Error {
+                kind: Kind::Misfit,
+                ..invalid(why)
+            },
+            other => internal(other),
+        }
+    }
+}
+
+impl From<Problem> for Error {
+    fn from(problem: Problem) -> Self {
+        let ((status, code, _), why) = (problem.code().row(), problem.detail());
+        match (status.as_u16(), code) {
+            (401, _) => Error {
+                message: format!("{} {why}", unknown_key().message),
+                ..unknown_key()
+            },
+            (403, _) => denied(why),
+            (413, _) => body_too_large(),
+            (429, _) | (_, "overloaded") => throttled(why),
+            (_, "no_such_table") => no_table(),
+            (_, "invalid_table") => limit_exceeded(why),
+            (400..500, _) => invalid(why),
+            _ => internal(why),
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! The JSON of answers. Items are JSON already, and are put in as they are.
+
+use kinfold_attributes::{Attributes, json};
+use serde::Serialize;
+
+/// A JSON object, without its brackets.
+#[derive(Clone, Debug, Default)]
+pub struct Reply(String);
+
+impl Reply {
+    /// An object with one member.
+    pub fn of(name: &str, value: impl Serialize) -> Self {
+        Reply::default().with(name, value)
+    }
+
+    /// Adds a member, unless it is null: SDKs expect what is not there to be missing.
+    pub fn with(self, name: &str, value: impl Serialize) -> Self {
+        let json = serde_json::to_string(&value).expect("its keys are texts");
+        self.with_json(name, Some(&*json).filter(|json| *json != "null"))
+    }
+
+    /// Adds a member that is JSON already, if there is one. Names never need escapes: they are those of the
+    /// API, of tables or of indexes.
+    pub fn with_json(mut self, name: &str, json: Option<impl AsRef<str>>) -> Self {
+        if let Some(json) = json {
+            let comma = if self.0.is_empty() { "" } else { "," };
+            self.0.reserve(name.len() + json.as_ref().len() + 6);
+            self.0.extend([comma, "\"", name, "\":", json.as_ref()]);
+        }
+        self
+    }
+
+    pub fn with_item(self, name: &str, item: Option<&Attributes>) -> Self {
+        self.with_json(name, item.map(json::write_item))
+    }
+
+    pub fn with_object(self, name: &str, object: Reply) -> Self {
+        self.with_json(name, Some(object.json()))
+    }
+
+    /// Adds a list of what is JSON already.
+    pub fn with_list(self, name: &str, all: impl IntoIterator<Item = String>) -> Self {
+        let all: Vec<String> = all.into_iter().collect();
+        self.with_json(name, Some(format!("[{}]", all.join(","))))
+    }
+
+    pub fn json(mut self) -> String {
+        self.0.insert(0, '{');
+        self.0 + "}"
+    }
+}
+
+/// A time as this API has it: seconds since the Unix epoch, with a fraction.
+pub fn seconds(at_us: u64) -> f64 {
+    (at_us / 1_000) as f64 / 1e3
+}
+
+/// A time in RFC 3339, with milliseconds.
+pub fn date(at_us: u64) -> String {
+    let at = std::time::UNIX_EPOCH + std::time::Duration::from_micros(at_us);
+    humantime::format_rfc3339_millis(at).to_string()
+}

@@ -1,0 +1,164 @@
+//! Signature Version 4 of AWS, by which a client proves its key.
+//!
+//! Promises: the signature covers the body as this node has received it; any region is taken; on an open
+//! cluster nothing is checked; comparing signatures takes the same time wherever they differ.
+
+use std::borrow::Cow;
+use std::time::UNIX_EPOCH;
+
+use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
+use hmac::{Hmac, KeyInit, Mac};
+use kinfold_api::Call;
+use kinfold_api::access::Caller;
+use kinfold_node::Node;
+use kinfold_protocol::access::KeyId;
+use percent_encoding::percent_decode_str;
+use sha2::{Digest, Sha256};
+
+use crate::error::{self, Result};
+use crate::reply::date;
+use crate::wire::header;
+
+const ALGORITHM: &str = "AWS4-HMAC-SHA256";
+/// How far the time of a signature may be from the cluster's, in microseconds.
+const MAX_SKEW_US: u64 = 15 * 60 * 1_000_000;
+/// The region of clients that name none.
+const USUAL_REGION: &str = "us-east-1";
+
+/// A part of the signature, from the `Authorization` header or else from the query.
+fn part<'c>(call: &Call<'c>, name: &str) -> Option<Cow<'c, str>> {
+    let value = |part: &'c str| part.strip_prefix(name)?.strip_prefix('=');
+    if let Some(authorization) = header(call, "authorization") {
+        return authorization
+            .split([' ', ','])
+            .find_map(value)
+            .map(Cow::from);
+    }
+    let mut parameters = call.parts.uri.query()?.split('&');
+    let found = parameters.find_map(|it| value(it.strip_prefix("X-Amz-")?))?;
+    Some(percent_decode_str(found).decode_utf8_lossy())
+}
+
+/// The region that the client takes itself to be in.
+pub fn region(call: &Call<'_>) -> String {
+    let credential = part(call, "Credential").unwrap_or_default();
+    let is_name = |region: &&str| {
+        region
+            .bytes()
+            .all(|it| it.is_ascii_alphanumeric() || it == b'-')
+    };
+    let region = credential.rsplit('/').nth(2).filter(is_name);
+    region.unwrap_or(USUAL_REGION).to_owned()
+}
+
+/// The client that has signed the request; none where clients need not say who they are.
+pub fn signer<'c>(node: &Node, call: &Call<'c>, body: &[u8]) -> Result<Option<Caller<'c>>> {
+    let caller = call.caller;
+    if caller.is_anyone() {
+        return Ok(None);
+    }
+    match proven(node, call, body) {
+        Ok(id) => Ok(Some(caller.signed_by(id, node))),
+        Err(error) if caller.is_enforced() => Err(error),
+        Err(_) => Ok(None),
+    }
+}
+
+/// The key with which the request is signed.
+fn proven(node: &Node, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
+    let authorization = header(call, "authorization");
+    let query = call.parts.uri.query().unwrap_or_default();
+    match (authorization, query.contains("X-Amz-Algorithm=")) {
+        (Some(_), true) => return Err(error::signed_twice()),
+        (_, false) if !authorization.is_some_and(|it| it.starts_with("AWS4-")) => {
+            return Err(error::unsigned());
+        }
+        _ => {}
+    }
+    let needed = |name| part(call, name).ok_or_else(|| error::signature_lacks(name));
+    let (credential, signature) = (needed("Credential")?, needed("Signature")?);
+    let signed = needed("SignedHeaders")?;
+    let time = header(call, "x-amz-date")
+        .map(Cow::from)
+        .or(part(call, "Date"));
+    let time = time.unwrap_or_default();
+    let signed_us = point(&time).ok_or_else(|| error::signature_lacks("X-Amz-Date"))?;
+    let now_us = node.shared_us();
+    if signed_us.abs_diff(now_us) > MAX_SKEW_US {
+        return Err(error::signature_expired(time, date(now_us)));
+    }
+    if !signed.split(';').any(|name| name == "host") {
+        return Err(error::host_unsigned());
+    }
+    let (id, scope) = credential.split_once('/').unwrap_or_default();
+    let steps: Vec<&str> = scope.split('/').collect();
+    if !matches!(steps[..], [day, _, "dynamodb", "aws4_request"] if day == &time[..8]) {
+        let wanted = format_args!("{}/REGION/dynamodb/aws4_request", &time[..8]);
+        return Err(error::wrong_scope(wanted));
+    }
+    let id = KeyId::from_aws(id).filter(|_| header(call, "x-amz-security-token").is_none());
+    let known = id.and_then(|id| Some((id, call.caller.signing_secret(id)?)));
+    let (id, secret) = known.ok_or_else(|| match node.readiness() {
+        Ok(()) => error::unknown_key(),
+        Err(why) => error::internal(format_args!("this node does not know the keys yet: {why}")),
+    })?;
+    let first = format!("AWS4{}", secret.for_aws()).into_bytes();
+    let derive = |key: Vec<u8>, step: &&str| mac(&key, step).finalize().into_bytes().to_vec();
+    let key = steps.iter().fold(first, derive);
+    let request = HEXLOWER.encode(&Sha256::digest(canonical(call, &signed, body)));
+    let expected = mac(&key, &format!("{ALGORITHM}\n{time}\n{scope}\n{request}"));
+    let given = HEXLOWER_PERMISSIVE
+        .decode(signature.as_bytes())
+        .unwrap_or_default();
+    expected
+        .verify_slice(&given)
+        .map_err(|_| error::wrong_signature())?;
+    Ok(id)
+}
+
+fn mac(key: &[u8], text: &str) -> Hmac<Sha256> {
+    let mac = Hmac::<Sha256>::new_from_slice(key).expect("any length will do");
+    mac.chain_update(text)
+}
+
+/// The request in the form that is signed, with the headers that are named.
+fn canonical(call: &Call<'_>, signed: &str, body: &[u8]) -> String {
+    let query = call.parts.uri.query().unwrap_or_default().split('&');
+    let is_signed = |it: &&str| !it.is_empty() && !it.starts_with("X-Amz-Signature=");
+    let mut query: Vec<&str> = query.filter(is_signed).collect();
+    query.sort_unstable_by_key(|parameter| parameter.split_once('='));
+    let mut text = format!("POST\n/\n{}\n", query.join("&"));
+    for name in signed.split(';') {
+        text.extend([name, ":"]);
+        for (place, value) in call.parts.headers.get_all(name).iter().enumerate() {
+            text += if place > 0 { "," } else { "" };
+            let value = String::from_utf8_lossy(value.as_bytes());
+            for (place, word) in value.split_ascii_whitespace().enumerate() {
+                text.extend([if place > 0 { " " } else { "" }, word]);
+            }
+        }
+        text.push('\n');
+    }
+    text.extend(["\n", signed, "\n", &HEXLOWER.encode(&Sha256::digest(body))]);
+    text
+}
+
+/// A time like `20270131T120000Z`, in microseconds since the Unix epoch.
+fn point(time: &str) -> Option<u64> {
+    if time.len() != 16 || !time.is_ascii() {
+        return None;
+    }
+    let parts = [
+        &time[..4],
+        "-",
+        &time[4..6],
+        "-",
+        &time[6..11],
+        ":",
+        &time[11..13],
+        ":",
+        &time[13..],
+    ];
+    let at = humantime::parse_rfc3339(&parts.concat()).ok()?;
+    u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()
+}

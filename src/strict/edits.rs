@@ -1,0 +1,64 @@
+//! What a leader makes of a write of the DynamoDB API, whose condition and update look into the item.
+//!
+//! Promises: those of `judge.rs`. What the client is told is remembered with the request's name if it has
+//! [`MAX_REMEMBERED_BYTES`] at most; a longer report comes with the first answer alone, in the place of an item.
+
+use bytes::Bytes;
+use kinfold_attributes::edit::{self, Edited, Left};
+use kinfold_attributes::json::CONTENT_TYPE;
+
+use super::entry::Change;
+use super::judge::Present;
+use super::request::{Item, MAX_REMEMBERED_BYTES, Verdict};
+
+/// The verdict, the change, and what the first answer shows.
+pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Option<Item>) {
+    let stored = present.item.map(|item| &item.value[..]);
+    let (left, report) = match edit::carry_out(edit, stored, present.now_us) {
+        Edited::Done(left, report) => (left, report.map(Bytes::from)),
+        Edited::Unmet => {
+            let version = present.item.map(|item| item.version);
+            return (
+                Verdict::Unmet { version },
+                Change::Keep,
+                present.item.cloned(),
+            );
+        }
+        Edited::Refused(why) => {
+            let (why, is_wrong) = (why.into(), false);
+            return (Verdict::NotOperated { why, is_wrong }, Change::Keep, None);
+        }
+    };
+    let change = match left {
+        Left::Same => Change::Keep,
+        Left::Gone => Change::Delete,
+        Left::Item(json, ends_us) => Change::Put {
+            value: json.into(),
+            content_type: CONTENT_TYPE.into(),
+            ends_us,
+            state: None,
+        },
+    };
+    let (version, content_type) = (present.next, "".into());
+    match report {
+        Some(value) if value.len() <= MAX_REMEMBERED_BYTES => {
+            let verdict = Verdict::Operated {
+                version,
+                value,
+                content_type,
+            };
+            (verdict, change, None)
+        }
+        report => {
+            let shown = report.map(|value| Item {
+                version,
+                value,
+                content_type,
+                ends_us: None,
+                written_us: 0,
+                state: None,
+            });
+            (Verdict::Done { version }, change, shown)
+        }
+    }
+}
