@@ -26,10 +26,11 @@ use kinfold_net::Listener;
 use tokio::sync::{oneshot, watch};
 
 use crate::api::Api;
-use crate::api::access::signers;
+use crate::api::access::{Guard, signers};
 use crate::clock::{Clock, SystemClock};
 use crate::config::Config;
 use crate::metrics::{Family, gauge};
+use crate::node::Node;
 use crate::store::Store;
 use crate::transport::http::HttpFigures;
 
@@ -134,6 +135,17 @@ async fn serve(
     }
 }
 
+/// Completes a node's API with its guard and the DynamoDB API, and starts what those do in the background.
+fn open(api: Api, node: &Arc<Node>, guard: Guard) -> Arc<Api> {
+    if let Some(secrets) = guard.secrets.clone() {
+        tokio::spawn(signers::renew(Arc::downgrade(node), secrets));
+    }
+    Arc::new(
+        api.with_dynamodb(kinfold_dynamodb::start(node))
+            .guarded(guard),
+    )
+}
+
 /// Runs the node as it was admitted. Returns true when it was told to stop, and false when it has
 /// to be admitted again.
 async fn serve_once(
@@ -163,12 +175,7 @@ async fn serve_once(
     }));
     let api = Api::new(node.clone(), metrics.clone(), clock.clone(), peer);
     let api = api.with_idle_timeout(config.serving.idle_timeout);
-    let api = api.with_dynamodb(kinfold_dynamodb::start(node));
-    let guard = secrets.guard(entry.is_of_first);
-    if let Some(shared) = guard.secrets.clone() {
-        tokio::spawn(signers::renew(Arc::downgrade(node), shared));
-    }
-    let api = Arc::new(api.guarded(guard));
+    let api = open(api, node, secrets.guard(entry.is_of_first));
     tokio::spawn(secrets.clone().watch(Arc::downgrade(node), clock.clone()));
     let reloading = reload::follow(reloads.clone(), Arc::downgrade(node));
     let reloading = tokio::spawn(reloading);

@@ -60,6 +60,7 @@ files![
     "dom.js",
     "dry-run.js",
     "index.html",
+    "indexes.js",
     "item.js",
     "items.js",
     "json.js",

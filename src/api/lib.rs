@@ -67,6 +67,7 @@ pub mod path;
 pub mod problem;
 pub mod query;
 pub mod reconcilers;
+pub mod records;
 mod request_ids;
 mod room;
 mod seldom;
@@ -124,6 +125,7 @@ impl Endpoint {
         Self::BATCH,
         Self::TRANSACTION,
         Self::COPIES,
+        Self::RECORDS,
         Self::TABLES,
         Self::TABLE,
         Self::DRY_RUN,

@@ -17,6 +17,8 @@
 //!                 are kept
 //! ```
 //!
+//! Strict tables with a history have two more, see `history.rs`.
+//!
 //! Promises: only a backup is opened, and a file of a newer format is refused and not changed. The
 //! file is not in WAL mode, so it is one file, and only its owner may read it. If a run was killed
 //! while it changed the file, the next program that opens the file finds the backup from before

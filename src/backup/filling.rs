@@ -21,8 +21,7 @@ use crate::protocol::format::copies::{self, Piece};
 use crate::protocol::id::ItemKey;
 use crate::restore::{RestorePlan, Restored, Target};
 use crate::source::{Cluster, Source, definition};
-use crate::verify::{Found, each};
-use crate::{BackupError, Progress, Watcher};
+use crate::{BackupError, Progress, Watcher, history};
 
 /// How many items a parcel may have, and how many bytes. A larger item is a parcel of its own.
 const TOGETHER: usize = 500;
@@ -169,7 +168,6 @@ pub struct Filling<'a> {
     pub file: &'a File<'a>,
     pub cluster: &'a Cluster,
     pub clock: ClusterClock,
-    pub backup: i64,
     pub sources: &'a [Source],
 }
 
@@ -280,14 +278,9 @@ impl Filling<'_> {
                 false => Ok(()),
             }
         };
-        each(self.file, Some(&target.name), &mut |found| {
-            let Found::Whole(kept) = found else {
-                return Ok(());
-            };
-            if !kept.was_there(self.backup) {
-                return Ok(());
-            }
-            let Some(piece) = restored.take(self.plan, &kept.item, self.clock.now_us()) else {
+        history::each_item(self.file, &target.name, &target.latest, &mut |key, set| {
+            let is_present = present.contains(&hash(&key));
+            let Some(piece) = restored.take(self.plan, (key, set), self.clock.now_us()) else {
                 return Ok(());
             };
             if let Piece::Item(_, _, set) = &piece
@@ -296,7 +289,7 @@ impl Filling<'_> {
                 ends.insert((ends_us, restored.items));
             }
             progress.items += 1;
-            if present.contains(&hash(&kept.item.key())) {
+            if is_present {
                 return Ok(());
             }
             item.clear();

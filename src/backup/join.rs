@@ -32,6 +32,10 @@ pub struct Latest {
     pub items: u64,
     /// When that run was finished.
     pub finished_at: String,
+    /// The run whose items count.
+    pub backup: i64,
+    /// The moment to which the table's history takes them back, in microseconds since the Unix epoch.
+    pub moment_us: Option<u64>,
 }
 
 impl Latest {
@@ -65,6 +69,8 @@ pub fn latest_by(file: &File<'_>, table: &str, backup: i64) -> Result<Option<Lat
                 is_gone: row.get(2)?,
                 items: row.get::<_, i64>(3)?.cast_unsigned(),
                 finished_at: row.get(4)?,
+                backup,
+                moment_us: None,
             })
         },
     );

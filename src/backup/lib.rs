@@ -34,6 +34,7 @@ pub mod file;
 mod filling;
 mod fitness;
 mod followed;
+mod history;
 pub mod item;
 mod join;
 mod keys;

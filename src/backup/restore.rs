@@ -8,22 +8,26 @@
 //! Promises: damage is found before anything is written; items that have expired meanwhile are left
 //! out, unless the operator wants them.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use kinfold_api::siblings::rfc3339;
 use serde_json::json;
 
 use crate::clock::{Clock, SystemClock};
 use crate::file::File;
 use crate::filling::Filling;
 use crate::fitness::Fitness;
-use crate::item::{Item, time_us};
-use crate::join::{Latest, has_its_frame, sum_by};
+use crate::item::time_us;
+use crate::join::{Latest, has_its_frame, latest_by, sum_by};
 use crate::making::{self, CLOSED, Wanted, end_empty, fewer_copies, is_empty};
 use crate::protocol::format::copies::Piece;
+use crate::protocol::id::ItemKey;
+use crate::protocol::siblings::SiblingSet;
 use crate::source::{Cluster, Found as There, Source, check_clusters};
 use crate::verify::{self, Found, each};
-use crate::{BackupError, Progress, Watcher, keys};
+use crate::{BackupError, Progress, Watcher, history, keys};
 
 /// After how many items of the file the check reports its progress.
 const TOLD_EVERY: u64 = 500;
@@ -41,8 +45,8 @@ pub struct RestorePlan {
     pub table: Option<(String, String)>,
     /// Whether only the access keys are restored.
     pub only_keys: bool,
-    /// The time of the backup: the newest one that was finished by then counts. None for the newest
-    /// of all.
+    /// The time of the backup: the newest one that was finished by then counts, and a table with a history is
+    /// restored as of that very time. None for the newest of all.
     pub at_us: Option<u64>,
     /// Whether items are restored without their ends.
     pub never_expires: bool,
@@ -122,17 +126,16 @@ pub fn restore(
 ) -> Result<Report, BackupError> {
     let file = File::open(&plan.file, false)?;
     file.read_through()?;
-    let (backup, finished_at) = backup_at(&file, plan.at_us)?;
     if plan.only_keys {
-        return restore_keys(plan, sources, &file, finished_at);
+        return restore_keys(plan, sources, &file, backup_at(&file, plan.at_us)?.1);
     }
-    let mut names = names(&file, plan, backup)?;
+    let (backup, finished_at, mut names) = names(&file, plan)?;
     let gone = names.extract_if(.., |(_, latest)| plan.table.is_none() && latest.is_gone);
     let gone = gone.map(|(name, _)| name).collect();
     let mut report = Report {
         finished_at,
         gone,
-        damaged: damage(&file, &names, backup, watch)?,
+        damaged: damage(&file, &names, watch)?,
         ..Report::default()
     };
     if !plan.skip_damaged && !report.damaged.is_empty() {
@@ -148,7 +151,9 @@ pub fn restore(
     // The identity does not depend on the file's present content: there may be newer backups when
     // the restore continues.
     let scope = if plan.table.is_none() { "all" } else { "one" };
-    let identity = format!("{:032x}/{backup}/{scope}/", sum_by(&file, backup)?);
+    let moment_us = names.iter().filter_map(|(_, it)| it.moment_us).max();
+    let moment = moment_us.map_or(String::new(), |at_us| format!("@{at_us}"));
+    let identity = format!("{:032x}/{backup}/{scope}{moment}/", sum_by(&file, backup)?);
     let restore = Restore {
         plan,
         source,
@@ -164,7 +169,6 @@ pub fn restore(
         file: &file,
         cluster: &cluster,
         clock,
-        backup,
         sources,
     };
     if plan.dry_run {
@@ -202,14 +206,15 @@ fn restore_keys(
 /// What a table's report would say, if the cluster took every item.
 fn rehearse(filling: &Filling<'_>, target: &Target) -> Result<Restored, BackupError> {
     let mut restored = target.begin(filling.cluster)?;
-    each(filling.file, Some(&target.name), &mut |found| {
-        if let Found::Whole(kept) = found
-            && kept.was_there(filling.backup)
-        {
-            restored.take(filling.plan, &kept.item, filling.clock.now_us());
-        }
-        Ok(())
-    })?;
+    history::each_item(
+        filling.file,
+        &target.name,
+        &target.latest,
+        &mut |key, set| {
+            restored.take(filling.plan, (key, set), filling.clock.now_us());
+            Ok(())
+        },
+    )?;
     Ok(restored)
 }
 
@@ -307,8 +312,12 @@ impl Target {
 
 impl Restored {
     /// Counts an item, and returns what of it is sent; none when it has expired.
-    pub fn take(&mut self, plan: &RestorePlan, item: &Item, now_us: u64) -> Option<Piece> {
-        let set = item.set()?;
+    pub fn take(
+        &mut self,
+        plan: &RestorePlan,
+        (key, set): (ItemKey, SiblingSet),
+        now_us: u64,
+    ) -> Option<Piece> {
         let set = match plan.never_expires {
             true => set.without_end(),
             false if set.has_ended(now_us) => {
@@ -318,7 +327,7 @@ impl Restored {
             false => set,
         };
         self.items += 1;
-        Some(Piece::Item(item.key(), set.hash(), set))
+        Some(Piece::Item(key, set.hash(), set))
     }
 }
 
@@ -368,29 +377,52 @@ pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), B
     })
 }
 
-/// The requested tables, as they were at that time.
-fn names(
-    file: &File<'_>,
-    plan: &RestorePlan,
-    backup: i64,
-) -> Result<Vec<(String, Latest)>, BackupError> {
-    let mut all = verify::tables(file, backup)?;
-    if let Some((table, _)) = &plan.table {
-        all.retain(|(name, _)| name == table);
-        if all.is_empty() {
-            return Err(BackupError::NoSuchTable(table.clone(), "in the file"));
+/// Tables of a file, by their names.
+type Named = Vec<(String, Latest)>;
+
+/// The requested tables as they were at that time, after the run that counts for them and its end.
+fn names(file: &File<'_>, plan: &RestorePlan) -> Result<(i64, String, Named), BackupError> {
+    let is_wanted = |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
+    let mut moments = history::moments(file, plan.at_us)?;
+    moments.retain(|name, _| is_wanted(name));
+    let (mut all, (backup, finished_at)) = match backup_at(file, plan.at_us) {
+        Ok(run) => (verify::tables(file, run.0)?, run),
+        // A history reaches back beyond the first run, but nothing else does.
+        Err(_) if plan.table.is_some() && !moments.is_empty() => {
+            (Vec::new(), backup_at(file, None)?)
         }
+        Err(error) => return Err(error),
+    };
+    all.retain(|(name, _)| is_wanted(name));
+    for (name, (run, moment_us)) in moments {
+        let is_gone = all.iter().any(|(other, it)| *other == name && it.is_gone);
+        all.retain(|(other, _)| *other != name);
+        let latest = latest_by(file, &name, run)?.map(|latest| Latest {
+            is_gone,
+            finished_at: rfc3339(moment_us),
+            moment_us: Some(moment_us),
+            ..latest
+        });
+        all.extend(latest.map(|latest| (name, latest)));
     }
-    Ok(all)
+    all.sort_by(|(one, _), (other, _)| one.cmp(other));
+    match (&plan.table, all.is_empty()) {
+        (Some((table, _)), true) => Err(BackupError::NoSuchTable(table.clone(), "in the file")),
+        _ => Ok((backup, finished_at, all)),
+    }
 }
 
 /// The damaged items of these tables.
 fn damage(
     file: &File<'_>,
     names: &[(String, Latest)],
-    backup: i64,
     watch: Watcher<'_>,
 ) -> Result<Vec<(String, String)>, BackupError> {
+    let runs: BTreeMap<&str, i64> = names
+        .iter()
+        .map(|(name, it)| (&**name, it.backup))
+        .collect();
+    let oldest = runs.values().copied().min().unwrap_or_default();
     let mut damaged = Vec::new();
     let mut fitness = Fitness::of(names);
     let mut progress = Progress {
@@ -403,9 +435,13 @@ fn damage(
             watch(&progress);
         }
         match found {
-            Found::Damaged { until, .. } if until.is_some_and(|until| until <= backup) => {}
+            Found::Damaged { until, .. } if until.is_some_and(|until| until <= oldest) => {}
             Found::Damaged { name, why, .. } if fitness.has(&name) => damaged.push((name, why)),
-            Found::Whole(kept) if kept.was_there(backup) => {
+            Found::Whole(kept)
+                if runs
+                    .get(&*kept.item.table)
+                    .is_some_and(|run| kept.was_there(*run)) =>
+            {
                 let why = fitness.check(&kept.item);
                 damaged.extend(why.map(|why| (kept.item.name(), why.to_owned())));
             }

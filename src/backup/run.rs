@@ -20,6 +20,7 @@ use serde_json::json;
 
 use crate::clock::{Clock, SystemClock};
 use crate::file::{COLUMNS, File, throw_away};
+use crate::history;
 use crate::making::majority;
 use crate::pauses::Pauses;
 use crate::protocol::id::{ItemKey, TableId};
@@ -171,7 +172,20 @@ fn run_once(
         join::note_table(&new, &table.found, table.module.as_ref(), table.r)?;
     }
     keys::note(&new, &first.keys()?)?;
+    let newest = old.as_ref().map(join::newest).transpose()?.flatten();
     drop(old);
+    // The items of a run that was continued may be older than its beginning. Another one follows at once.
+    if !*resumed {
+        let run = history::Run {
+            backup: newest.map_or(1, |(backup, _)| backup + 1),
+            begun_us,
+            now_us: clock.now_us(),
+        };
+        let file = exists.then(|| File::open(&plan.file, true)).transpose()?;
+        for table in tables.iter().filter(|it| it.found.definition.is_strict()) {
+            history::fetch(file.as_ref().unwrap_or(&new), first, &table.found, run)?;
+        }
+    }
     let mut report = join::join(plan, &cluster, &there, new, exists, clock.now_us())?;
     report.tables = tables.into_iter().map(|table| table.found.name).collect();
     report.read = read;

@@ -9,8 +9,10 @@ use std::sync::mpsc::channel;
 use std::time::Duration;
 
 use bytes::Bytes;
+use kinfold_api::records::Settled;
 use kinfold_client::path::segment;
 use kinfold_client::{Call, Client, ClientError, Reply, Request};
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use tokio::runtime::Handle;
 
@@ -21,7 +23,9 @@ use crate::logging;
 use crate::protocol::catalog::{Digest, TableDefinition};
 use crate::protocol::format::copies::{self, MEDIA_TYPE, PartitionSums, Piece};
 use crate::protocol::id::ItemKey;
+use crate::protocol::id::Partition;
 use crate::protocol::siblings::StateHash;
+use crate::protocol::strict::request::{Followed, Version};
 use crate::view::Module;
 
 /// How often a request is tried: with the waits in between, this takes as long as a node takes to
@@ -304,6 +308,29 @@ impl Source {
             &format!("reading table {}", part.table),
             self.paced(request),
         )
+    }
+
+    /// Where a table's history has all that was done so far.
+    pub fn settled(&self, table: &str) -> Result<Settled, BackupError> {
+        self.of_history(table, String::new())
+    }
+
+    /// Records of a table's history that lie behind these places of its groups.
+    pub fn records(
+        &self,
+        table: &str,
+        places: &[Option<Version>],
+    ) -> Result<Vec<(Partition, Followed)>, BackupError> {
+        self.of_history(table, serde_json::json!(places).to_string())
+    }
+
+    fn of_history<T: DeserializeOwned>(&self, table: &str, body: String) -> Result<T, BackupError> {
+        let what = format!("reading the history of {table}");
+        let path = format!("/v1/tables/{}/records", segment(table.as_bytes()));
+        let read = postcard::from_bytes(&self.send(&what, Request::post(path, body))?.body);
+        read.map_err(|_| {
+            BackupError::Unfit(format!("{what}: use the program of the nodes' release"))
+        })
     }
 
     /// These items of a table, each as `r` of its owners have it. An item that is not there comes as

@@ -61,7 +61,7 @@ pub struct RestoreArgs {
     /// Show what would be written, and write nothing
     #[arg(long)]
     dry_run: bool,
-    /// As of the newest backup that was finished by this time, like 2026-12-18T03:00:00Z
+    /// As of this time, like 2026-12-18T03:00:00Z; without a history, of the newest backup by then
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
     /// `never` brings back items that have expired since, and takes the ends of all

@@ -58,12 +58,25 @@ struct Service {
     ids: wire::RequestIds,
     /// Whether the node has been ready.
     is_started: AtomicBool,
+    /// How long a request waits for that, in milliseconds.
+    start_ms: u64,
 }
 
 /// Begins to serve this API on a node.
 pub fn start(node: &Arc<Node>) -> DynamoDb {
     tokio::spawn(tables::expiry::follow(Arc::downgrade(node)));
+    serve(node, context::PATIENCE_MS)
+}
+
+/// Serves it on a node that is never ready, because another one takes its place. Each request is refused after half
+/// a second, so that the next attempt of an SDK has a chance to reach that one.
+pub fn in_waiting_room(node: &Arc<Node>) -> DynamoDb {
+    serve(node, 500)
+}
+
+fn serve(node: &Arc<Node>, start_ms: u64) -> DynamoDb {
     let service = Arc::new(Service {
+        start_ms,
         ids: wire::RequestIds::new(node),
         node: node.clone(),
         counts: Counts::default(),

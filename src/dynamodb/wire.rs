@@ -19,7 +19,7 @@ use kinfold_node::Node;
 use kinfold_node::metrics::Kind as Counted;
 use sha2::{Digest, Sha256};
 
-use crate::context::{Context, PATIENCE_MS};
+use crate::context::Context;
 use crate::error::{self, Result};
 use crate::members::Members;
 use crate::operations::Operation;
@@ -125,7 +125,7 @@ async fn carry_out(
     };
     call.caller.is_known()?;
     if !service.is_started.load(Ordering::Relaxed) {
-        until_ready(node).await?;
+        until_ready(node, service.start_ms).await?;
         service.is_started.store(true, Ordering::Relaxed);
     }
     let context = Context {
@@ -139,13 +139,13 @@ async fn carry_out(
 
 /// Waits for a node that starts: an SDK would use up its attempts within a tenth of a second, and a table that
 /// the node has not heard of yet would seem to be missing.
-async fn until_ready(node: &Node) -> Result<()> {
+async fn until_ready(node: &Node, patience_ms: u64) -> Result<()> {
     let ready = async {
         while node.readiness().is_err() && !node.is_draining() {
             tokio::time::sleep(LOOK).await;
         }
     };
-    let _late = tokio::time::timeout(Duration::from_millis(PATIENCE_MS), ready).await;
+    let _late = tokio::time::timeout(Duration::from_millis(patience_ms), ready).await;
     let not_ready = |why| error::internal(format_args!("this node is not ready: {why}"));
     node.readiness().map_err(not_ready)
 }

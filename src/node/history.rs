@@ -1,6 +1,8 @@
 //! Readers of the history of a strict table. They ask the groups as [readers of
 //! changes](super::following) do.
 
+mod records;
+
 use super::Node;
 use super::following::shown;
 use crate::protocol::catalog::Table;
@@ -37,12 +39,17 @@ impl Node {
     }
 }
 
+/// The bytes of a record.
+fn row(changed: &Changed) -> Option<&[u8]> {
+    match &changed.left {
+        Left::Item(item) => Some(&item.value),
+        Left::Nothing | Left::Ended => None,
+    }
+}
+
 /// What the row of a record says; none if this release cannot read it.
 fn recorded(row: Changed) -> Option<Recorded> {
-    let Left::Item(item) = &row.left else {
-        return None;
-    };
-    let record = Record::read(&item.value)?;
+    let record = Record::read(self::row(&row)?)?;
     let show = |left| {
         shown(Changed {
             key: record.key.clone(),

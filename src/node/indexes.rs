@@ -54,7 +54,7 @@ fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
 }
 
 /// A question to a group that is about a table, and no single item.
-fn about(table: TableId, partition: Partition, ask: Ask) -> StrictItem {
+pub(crate) fn about(table: TableId, partition: Partition, ask: Ask) -> StrictItem {
     // Any key of the table does.
     question(partition, ItemKey::new(table, &[0], None), ask)
 }
@@ -64,7 +64,7 @@ fn chore(chore: Chore) -> Ask {
 }
 
 /// A list for which no client waits.
-fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
+pub(crate) fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
     Ask::List(Listing {
         range,
         reverse: false,
@@ -77,7 +77,7 @@ fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
 
 impl Node {
     /// Asks all of this, and returns what `read` finds in each answer, or the first refusal.
-    async fn ask_all<T>(
+    pub(crate) async fn ask_all<T>(
         &self,
         questions: impl Iterator<Item = StrictItem>,
         read: impl Fn(Told) -> Option<T>,
@@ -90,7 +90,7 @@ impl Node {
         .collect()
     }
 
-    async fn lists(&self, questions: Vec<StrictItem>) -> Result<Vec<Listed>, Refusal> {
+    pub(crate) async fn lists(&self, questions: Vec<StrictItem>) -> Result<Vec<Listed>, Refusal> {
         let read = |told| match told {
             Told::Listed(listed) => Some(listed),
             _ => None,
@@ -127,7 +127,7 @@ impl Node {
         self.ask_all(groups.into_iter().map(ask), read).await
     }
 
-    fn all_groups(&self) -> Vec<Partition> {
+    pub(crate) fn all_groups(&self) -> Vec<Partition> {
         (0..self.partition_count()).map(Partition).collect()
     }
 

@@ -164,6 +164,7 @@ impl WaitingRoom {
         });
         let peer = peer_handler(&node, &peers, presence, asked);
         let api = Api::new(node.clone(), metrics, clock, peer);
+        let api = api.with_dynamodb(kinfold_dynamodb::in_waiting_room(&node));
         let api = Arc::new(api.guarded(secrets.guard(is_of_first)));
         let acceptor = listener.acceptor(secrets.certificate());
         let acceptor = acceptor.context("the listener")?;

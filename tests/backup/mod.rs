@@ -3,6 +3,7 @@
 mod broken;
 mod gate;
 mod pages;
+mod seconds;
 mod sizes;
 mod strict;
 mod whole;

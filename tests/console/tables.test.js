@@ -291,6 +291,50 @@ test('what is not there is said to be not there', async () => {
   await check();
 });
 
+test('a transaction says what stood in its way, and happens once that is gone', async () => {
+  const { page } = await open(browser, a, '#/tables/locks');
+  await page.getByRole('button', { name: 'Send a transaction…' }).click();
+  await page.getByRole('button', { name: 'Send', exact: true }).click();
+  await page.getByText('Nothing was changed. Request 2:').waitFor();
+  assert.deepEqual(await barriers(page), []);
+  await send(b, 'PUT', item('locks', 'other'), {});
+  await page.getByRole('button', { name: 'Send', exact: true }).click();
+  await page.getByRole('link', { name: 'one', exact: true }).waitFor();
+  await page.close();
+});
+
+test('a table of the DynamoDB API shows its items and indexes, and is not written here', async () => {
+  const ask = (operation, request) =>
+    fetch(a.url, {
+      method: 'POST',
+      headers: { 'Content-Type': 'application/json', 'X-Amz-Target': `DynamoDB_20120810.${operation}` },
+      body: JSON.stringify({ TableName: 'orders', ...request }),
+    });
+  const hash = (AttributeName) => [{ AttributeName, KeyType: 'HASH' }];
+  await ask('CreateTable', {
+    KeySchema: hash('id'),
+    AttributeDefinitions: ['id', 'zip'].map((AttributeName) => ({ AttributeName, AttributeType: 'S' })),
+    GlobalSecondaryIndexes: [
+      { IndexName: 'by_zip', KeySchema: hash('zip'), Projection: { ProjectionType: 'ALL' } },
+    ],
+    BillingMode: 'PAY_PER_REQUEST',
+  });
+  await ask('PutItem', { Item: { id: { S: 'first' }, zip: { S: '1010' } } });
+  await until('the index has the item', async () => {
+    return (await (await ask('Scan', { IndexName: 'by_zip' })).json()).Count === 1;
+  });
+  const { page, check } = await open(browser, a, '#/tables/orders');
+  await page.getByRole('link', { name: 'first' }).waitFor();
+  assert.equal(await page.getByRole('button', { name: 'Write an item…' }).count(), 0);
+  await page.getByRole('link', { name: 'Indexes' }).click();
+  await page.getByLabel('Value').fill('1010');
+  await page.getByRole('button', { name: 'Look up' }).click();
+  await page.getByRole('link', { name: 'first' }).waitFor();
+  assert.deepEqual(await barriers(page), []);
+  await page.screenshot({ path: '/tmp/indexes.png' });
+  await check();
+});
+
 test('every view can be used by everybody, on a desk and on a phone', async () => {
   await send(a, 'PUT', item('raw', 'two'), { text: 'left' });
   await send(b, 'PUT', item('raw', 'two'), { text: 'right' });

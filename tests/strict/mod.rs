@@ -48,7 +48,7 @@ fn with_copies() -> Cluster {
 }
 
 /// Waits until this node says that strict tables lack nothing.
-fn wait_whole(node: &Node) {
+pub fn wait_whole(node: &Node) {
     until("strict tables lack nothing", || {
         let view = node.try_view().unwrap_or_default();
         view["strict"]["says"] == json!([])

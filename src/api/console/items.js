@@ -7,7 +7,7 @@ import { tableHeading } from './tables.js';
 import { counted, key, keysOf, keyText, number, segment, time } from './text.js';
 import { address, attempt, failure, itemAddress } from './ui.js';
 import { preview } from './value.js';
-import { takesOperations, writeAnew } from './write.js';
+import { takesOperations, transact, writeAnew } from './write.js';
 
 /** @typedef {import('./types.js').Item} Item */
 /** @typedef {import('./types.js').Page} Page */
@@ -46,7 +46,7 @@ export function valueOf(item) {
  * @param {string} name
  * @param {Item[]} items
  */
-function list(name, items) {
+export function list(name, items) {
   const columns = [
     { title: 'Key' },
     { title: 'Value', wide: true },
@@ -227,11 +227,15 @@ export function showItems(view) {
   void attempt(place, 'The items were not read', async () => {
     const definition = await definitionOf(name, signal);
     const isDataType = await takesOperations(definition, signal);
-    const create = h(
-      'button',
-      { onclick: () => writeAnew(definition, isDataType) },
-      'Write an item…',
-    );
+    const create =
+      definition.api !== 'dynamodb' &&
+      h(
+        'div',
+        { class: 'buttons' },
+        h('button', { onclick: () => writeAnew(definition, isDataType) }, 'Write an item…'),
+        definition.consistency === 'strict' &&
+          h('button', { onclick: () => transact(definition) }, 'Send a transaction…'),
+      );
     replace(above, h('div', { class: 'apart' }, finder(view, definition), create));
     const beginning = query.get('begins');
     if (beginning) await search(view, definition, place, beginning);

@@ -6,6 +6,7 @@ import { access } from './api.js';
 import { announce, replace } from './dom.js';
 import { showChanges } from './changes.js';
 import { showCluster } from './cluster.js';
+import { showIndexes } from './indexes.js';
 import { showItem } from './item.js';
 import { showItems } from './items.js';
 import { showModule } from './modules.js';
@@ -28,6 +29,7 @@ function find(path) {
       if (!name) return showTables;
       if (!part) return showItems;
       if (part === 'settings') return showSettings;
+      if (part === 'indexes') return showIndexes;
       if (part === 'changes') return showChanges;
       return part === 'items' && keys.length > 0 && keys.length < 3 ? showItem : null;
     case 'playground':

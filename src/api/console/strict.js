@@ -70,11 +70,14 @@ export async function showStrict(view, definition, keys, place) {
         { onclick: () => writeOver(name, keys, { ...now, context: null, versions: 1 }) },
         isThere ? 'Change…' : 'Write…',
       );
+  const deletion = h('button', { onclick: () => remove(name, keys, null, now.tag) }, 'Delete…');
+  // A table of the DynamoDB API is written through that API alone.
+  const isOwn = definition.api !== 'dynamodb';
   const buttons = h(
     'div',
     { class: 'buttons' },
-    write,
-    isThere && h('button', { onclick: () => remove(name, keys, null, now.tag) }, 'Delete…'),
+    isOwn && write,
+    isOwn && isThere && deletion,
     h(
       'button',
       { id: 'again', onclick: () => void attempt(problems, 'The item was not read', again) },

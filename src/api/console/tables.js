@@ -26,6 +26,7 @@ function row(definition) {
     consistency,
   } = definition;
   const also = [
+    definition.api === 'dynamodb' && 'DynamoDB API',
     consistency === 'strict' && 'strict',
     sorted && 'sort keys',
     expires && `items end after ${expires}`,
@@ -81,6 +82,7 @@ export function tableHeading(name, part, ...beside) {
   const path = ['tables', encodeURIComponent(name)];
   const tabs = /** @type {[string, string][]} */ ([
     ['Items', address(path)],
+    ['Indexes', address([...path, 'indexes'])],
     ['Changes', address([...path, 'changes'])],
     ['Settings', address([...path, 'settings'])],
   ]);
@@ -115,6 +117,7 @@ function shown(setting, value) {
   if (value === null || value === undefined) return h('span', { class: 'muted' }, 'not set');
   if (typeof value === 'boolean') return value ? 'yes' : 'no';
   if (setting === 'max_value_bytes' && typeof value === 'number') return bytes(value);
+  if (setting === 'indexes' || setting === 'schema') return h('code', {}, JSON.stringify(value));
   if (typeof value === 'object') {
     const limits = Object.entries(value).map(([name, limit]) => `${name} ${limit}`);
     return limits.join(', ');

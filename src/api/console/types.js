@@ -30,7 +30,7 @@
  * @typedef {{
  *   name: string, n?: number, r?: number | string, w?: number | string, reconciler?: string | null,
  *   sort_keys?: boolean, changes?: string | null, expire_after?: string | null,
- *   consistency?: string,
+ *   consistency?: string, api?: string, indexes?: { [name: string]: Index },
  *   folds_with?: { digest: string, pinned: boolean, reconciler: string } | null,
  *   [setting: string]: unknown,
  * }} Table
@@ -46,6 +46,8 @@
  *   conflict?: Version[], reason?: string, context?: string, etag?: string, siblings?: number,
  *   written_at?: string, expires?: string, deleted?: boolean, expired?: boolean,
  * }} Item
+ *
+ * @typedef {string | string[] | { keys: string[], within: boolean }} Index
  *
  * @typedef {{ items: Item[], cursor: string | null }} Page
  *

@@ -2,7 +2,7 @@
  * Writes, each after a look at what it will do. A write has a name, so that sending it again after
  * an answer got lost does not do it twice.
  */
-import { ask, isOutOfReach, pathOf, send, tell } from './api.js';
+import { ask, isOutOfReach, pathOf, Problem, send, tell } from './api.js';
 import { announce, field, h } from './dom.js';
 import { isJson, parse } from './json.js';
 import { counted, key, keyInJson, segment } from './text.js';
@@ -341,6 +341,52 @@ export function operate(table, keys, reconciler) {
     what: 'The operation was not carried out',
     act: async (signal) => {
       await carryOut(table, keys, text.value, names.for(text.value), signal);
+      reload();
+    },
+  });
+}
+
+/**
+ * Sends writes to strict tables that happen together, or not at all.
+ * @param {Table} definition the table of the example
+ */
+export function transact({ name: table, sort_keys: isSorted }) {
+  const names = new Names();
+  const place = (/** @type {string} */ key) => ({
+    table,
+    partition_key: key,
+    ...(isSorted ? { sort_key: '1' } : {}),
+  });
+  const example = [
+    { put: { ...place('one'), value: {}, if_none_match: '*' } },
+    { check: { ...place('other'), if_match: '*' } },
+  ];
+  const text = h('textarea', { id: 'w-requests', rows: '10', spellcheck: 'false' });
+  text.value = `[\n${example.map((request) => `  ${JSON.stringify(request)}`).join(',\n')}\n]`;
+  const hint = 'Up to 100 of put, delete, operation and check, in any strict tables.';
+  confirm({
+    title: 'Send a transaction',
+    words: [field('Requests', text, hint)],
+    verb: 'Send',
+    what: 'The transaction was not carried out',
+    act: async (signal) => {
+      checkJson(text.value);
+      const headers = { 'Content-Type': 'application/json', 'Idempotency-Key': names.for(text.value) };
+      // The requests go in as they were typed: to parse them would round their numbers.
+      const body = `{"requests":${text.value}}`;
+      try {
+        await ask('v1/transaction', { method: 'POST', headers, body, signal });
+      } catch (error) {
+        if (!(error instanceof Problem) || error.code !== 'transaction_refused') throw error;
+        // The same may succeed once the items are others, so it is a new one then.
+        names.for('');
+        const answers = /** @type {{ code: string, detail: string }[]} */ (error.document.answers);
+        const reasons = answers.flatMap(({ code, detail }, at) =>
+          code === 'not_done' ? [] : [`Request ${at + 1}: ${detail}.`],
+        );
+        throw new Mistake(`Nothing was changed. ${reasons.join(' ')}`);
+      }
+      announce('The transaction is done.');
       reload();
     },
   });

@@ -546,7 +546,7 @@ async fn unknown_tables_paths_and_methods() {
     ] {
         server.get(path).await.problem(404, "no_such_table");
     }
-    for path in ["/", "/v2/tables", "/v1/tables/", "/v1/tables/raw/rows/k"] {
+    for path in ["/v2/tables", "/v1/tables/", "/v1/tables/raw/rows/k"] {
         server.get(path).await.problem(404, "no_such_path");
     }
     let reply = server.send(Method::PATCH, ITEM, &[], "x").await;

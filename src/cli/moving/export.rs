@@ -228,15 +228,8 @@ async fn folder(source: &Source<'_>) -> Result<PathBuf, CliError> {
     Ok(data.join("items.json.gz"))
 }
 
-pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
-    let (output, client) = (common.output(), common.client()?);
-    let table: Value = expect_success(client.get(&path_of(&args.table)).await?)?.json()?;
-    let (args, is_dynamodb) = (&args, table["api"] == "dynamodb");
-    let source = Source {
-        client,
-        args,
-        is_dynamodb,
-    };
+/// What the files get.
+fn format(args: &ExportArgs, is_dynamodb: bool) -> Result<Format, CliError> {
     let name = args.path.to_string_lossy().to_lowercase();
     let format = args
         .format
@@ -251,6 +244,11 @@ pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
             "this format needs --partition-key, the field that gets an item's key",
         ));
     }
+    Ok(format)
+}
+
+/// The note of this export, and how far an earlier attempt has come.
+fn begin(args: &ExportArgs, table: &Value) -> Result<(Note, Reached), CliError> {
     let note = Note {
         path: args
             .path
@@ -259,7 +257,7 @@ pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
             .with_added_extension("export"),
         task: json!([format!("{args:?}"), table]),
     };
-    let mut reached: Reached = match note.read().and_then(|it| serde_json::from_value(it).ok()) {
+    let reached = match note.read().and_then(|it| serde_json::from_value(it).ok()) {
         Some(reached) if args.path.exists() => reached,
         _ if args.path.exists() => {
             return Err(wrong(format_args!(
@@ -269,6 +267,20 @@ pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
         }
         _ => Reached::default(),
     };
+    Ok((note, reached))
+}
+
+pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
+    let (output, client) = (common.output(), common.client()?);
+    let table: Value = expect_success(client.get(&path_of(&args.table)).await?)?.json()?;
+    let (args, is_dynamodb) = (&args, table["api"] == "dynamodb");
+    let source = Source {
+        client,
+        args,
+        is_dynamodb,
+    };
+    let format = format(args, is_dynamodb)?;
+    let (note, mut reached) = begin(args, &table)?;
     if format == Format::Csv && reached.bytes == 0 {
         reached.columns = source.columns().await?;
     }

@@ -342,6 +342,21 @@ async fn write(
     sending.join_all().await.into_iter().collect()
 }
 
+/// The note of this import, which is another one if a file has changed.
+fn note(common: &Common, args: &ImportArgs, files: &Files) -> Note {
+    let state = |path| {
+        std::fs::metadata(path)
+            .ok()
+            .map(|it| (it.len(), it.modified().ok()))
+    };
+    let states: Vec<_> = files.all.iter().map(state).collect();
+    let task = format!("{} {args:?} {states:?}", common.endpoint);
+    Note {
+        path: format!("{:.200}.import", args.table).into(),
+        task: json!(Digest::of(task.as_bytes()).to_string()),
+    }
+}
+
 pub async fn run(common: &Common, args: ImportArgs) -> Result<(), CliError> {
     let (output, client) = (common.output(), common.client()?);
     let mut files = Files::of(&args.path)?;
@@ -360,24 +375,7 @@ pub async fn run(common: &Common, args: ImportArgs) -> Result<(), CliError> {
         .try_for_each(|item| item.map(drop))?;
     let all = bar.position();
     bar.finish_and_clear();
-    let state = |path| {
-        Some(
-            std::fs::metadata(path)
-                .ok()
-                .map(|it| (it.len(), it.modified().ok())),
-        )
-    };
-    let states: Vec<_> = files.all.iter().map(state).collect();
-    let note = Note {
-        path: format!(
-            "{}.import",
-            args.table.chars().take(200).collect::<String>()
-        )
-        .into(),
-        task: json!(
-            Digest::of(format!("{} {args:?} {states:?}", common.endpoint).as_bytes()).to_string()
-        ),
-    };
+    let note = note(common, &args, &files);
     let reached = note.read().filter(|_| !is_new).unwrap_or_default();
     let begun = reached["items"].as_u64().unwrap_or(0);
     let run = reached["run"]

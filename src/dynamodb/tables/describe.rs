@@ -64,6 +64,17 @@ fn of_index(index: &Index, arn: &str, status: &str, (items, bytes): (u64, u64)) 
         .json()
 }
 
+/// The `TableId`, which looks like a UUID.
+fn id(table: &Known) -> String {
+    let id = hash(&[
+        table.name.as_bytes(),
+        &table.schema.created_us.to_be_bytes(),
+    ]);
+    let id =
+        [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| data_encoding::HEXLOWER.encode(&id[part]));
+    id.join("-")
+}
+
 /// A `TableDescription`. `index_status` gives that of a global index by its name.
 pub(super) fn description(
     context: &Context<'_>,
@@ -73,21 +84,16 @@ pub(super) fn description(
 ) -> Reply {
     let (schema, arn) = (&table.schema, context.arn(&table.name));
     let counted = context.service.counts.known(table);
-    let id = hash(&[table.name.as_bytes(), &schema.created_us.to_be_bytes()]);
-    let id =
-        [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| data_encoding::HEXLOWER.encode(&id[part]));
     let defined = key_attributes(&schema.shape).into_iter();
     let defined =
         defined.map(|key| json!({"AttributeName": key.name, "AttributeType": key.type_name}));
-    let mode = if schema.throughput.is_some() {
-        "PROVISIONED"
-    } else {
-        "PAY_PER_REQUEST"
-    };
+    let mode = schema
+        .throughput
+        .map_or("PAY_PER_REQUEST", |_| "PROVISIONED");
     let mut reply = Reply::of("TableName", &table.name)
         .with("TableStatus", status)
         .with("TableArn", &arn)
-        .with("TableId", id.join("-"))
+        .with("TableId", id(table))
         .with("KeySchema", key_schema(&schema.shape.keys))
         .with("AttributeDefinitions", defined.collect::<Vec<_>>())
         .with("CreationDateTime", seconds(schema.created_us))
@@ -123,6 +129,12 @@ pub(super) fn description(
             reply = reply.with_list(member, indexes);
         }
     }
+    with_options(context, table, reply)
+}
+
+/// Adds what not every table has.
+fn with_options(context: &Context<'_>, table: &Known, mut reply: Reply) -> Reply {
+    let schema = &table.schema;
     if let Some(stream) = &schema.stream {
         let wanted = stream
             .is_on

@@ -23,6 +23,7 @@ pub struct Record {
     pub key: ItemKey,
     /// The version that the writer was told.
     pub version: Version,
+    /// With the state of its data type, so that a restore can go back to it.
     pub old: Option<Item>,
     pub new: Left,
     /// The transaction that it was a part of.

@@ -102,14 +102,6 @@ fn entry(index: &Index, key: &ItemKey, item: Option<&Item>) -> Option<(ItemKey, 
     Some((index.key(key, item).ok()??, index.value(key, item)))
 }
 
-/// What readers of a history see of an item.
-fn shown(item: &Item) -> Item {
-    Item {
-        state: None,
-        ..item.clone()
-    }
-}
-
 impl Rows {
     /// No rows yet; the first one gets this version.
     pub fn new(next: Version, now_us: u64) -> Self {
@@ -159,9 +151,12 @@ impl Rows {
             let record = Record {
                 key: key.clone(),
                 version: new.or(claimed_at).map_or(written.version, |it| it.version),
-                old: old.map(shown),
+                old: old.cloned(),
                 new: match (new, &write.change) {
-                    (Some(item), _) => Left::Item(Box::new(shown(item))),
+                    (Some(item), _) => Left::Item(Box::new(Item {
+                        state: None,
+                        ..item.clone()
+                    })),
                     (None, Change::End) => Left::Ended,
                     (None, _) => Left::Nothing,
                 },

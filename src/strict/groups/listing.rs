@@ -13,6 +13,7 @@ use super::super::id::ItemKey;
 use super::super::request::{Ask, Item, Listed, Listing, Name, Refusal};
 use super::super::sabotage::{Variant, broken};
 use super::super::storage::{StrictReply, StrictRequest};
+use super::super::transactions::HOMES;
 use super::group::Group;
 use super::serving::refuse;
 use super::shell::{Job, Served, Shell};
@@ -81,7 +82,9 @@ impl Group {
         let listed = loop {
             let listed = self.merged(listing, &stored, reached.as_ref(), up_to);
             let items = listed.items.iter();
-            let over = items.filter(|(_, item)| self.is_over(shell, Some(item)));
+            // What a transaction has decided stays until its claims are gone, whatever the time.
+            let over =
+                items.filter(|(key, item)| key.table() != HOMES && self.is_over(shell, Some(item)));
             let over: Vec<ItemKey> = over.map(|(key, _)| key.clone()).collect();
             if over.is_empty() {
                 break listed;

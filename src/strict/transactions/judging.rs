@@ -144,7 +144,7 @@ fn log(request: &Request, change: Change, present: &Present<'_>) -> Outcome {
 }
 
 /// What a home item says.
-fn read(home: Option<&Item>) -> Option<Decision> {
+pub fn read(home: Option<&Item>) -> Option<Decision> {
     home.and_then(|home| postcard::from_bytes(&home.value).ok())
 }
 

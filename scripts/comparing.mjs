@@ -1,0 +1,158 @@
+// What the comparisons have in common: processes, kinfold's three nodes, and rounds in which all that is compared
+// takes turns. Needs Linux, for /proc, and Node.js 20.
+
+import { execFileSync, spawn } from "node:child_process";
+import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
+import http from "node:http";
+import { createServer } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { setTimeout as sleep } from "node:timers/promises";
+
+export const NAMES = ["a", "b", "c"];
+export const KEYS = Array.from({ length: 3000 }, (_, number) => `k${number}`);
+const AT_ONCE = 32;
+const ROUNDS = Number(process.env.ROUNDS ?? 5);
+const ROUND_MS = Number(process.env.ROUND_MS ?? 4000);
+// Linux counts processor time for /proc in hundredths of a second.
+const TICK_US = 10_000;
+
+export const folder = mkdtempSync(join(tmpdir(), "kinfold-compared-"));
+const children = [];
+process.on("SIGINT", () => process.exit(130));
+process.on("exit", () => {
+  for (const child of children) child.kill("SIGKILL");
+  rmSync(folder, { recursive: true, force: true, maxRetries: 5 });
+});
+
+export function start(program, flags) {
+  const child = spawn(program, flags, { stdio: "ignore" });
+  children.push(child);
+  return child;
+}
+
+/** Addresses on which nothing listened a moment ago. */
+export async function freeAddresses(count) {
+  const listen = () =>
+    new Promise((done) => {
+      const server = createServer().listen(0, "127.0.0.1", () => done(server));
+    });
+  const servers = await Promise.all(Array.from({ length: count }, listen));
+  const addresses = servers.map((server) => `127.0.0.1:${server.address().port}`);
+  await Promise.all(servers.map((server) => new Promise((done) => server.close(done))));
+  return addresses;
+}
+
+/** Tries for a minute until `look` gives something. */
+export async function until(what, look) {
+  for (let tries = 0; tries < 600; tries++) {
+    const found = await look().catch(() => undefined);
+    if (found) return found;
+    await sleep(100);
+  }
+  throw new Error(`not within a minute: ${what}`);
+}
+
+const agent = new http.Agent({ keepAlive: true });
+
+/** One exchange over HTTP/1.1 that has to succeed. */
+export function ask(method, url, body, headers = {}) {
+  return new Promise((done, fail) => {
+    const request = http.request(url, { method, agent, headers }, (answer) => {
+      const parts = [];
+      answer.on("data", (part) => parts.push(part));
+      answer.on("end", () => {
+        const text = Buffer.concat(parts);
+        answer.statusCode < 300 ? done(text) : fail(new Error(`${url}: ${text}`));
+      });
+    });
+    request.on("error", fail).end(body);
+  });
+}
+
+/** Three nodes with a table `strict`. A closed cluster serves the holder of the key that comes with it. */
+export async function kinfold(program, isClosed = false) {
+  const [addresses, home] = [await freeAddresses(3), mkdtempSync(join(folder, "kinfold-"))];
+  const [secret, config] = [join(home, "secret"), join(home, "kinfold.toml")];
+  const command = (...words) => execFileSync(program, words, { stdio: "pipe" });
+  if (isClosed) command("access", "init", secret);
+  writeFileSync(config, isClosed ? `[access]\nmode = "enforce"\nsecret_file = "${secret}"\n` : "");
+  const members = NAMES.map((name, place) =>
+    start(program, [
+      ...["serve", "--log", "warn", "--name", name, "--listen", addresses[place], "--config", config],
+      ...["--seeds", addresses.join(","), "--data-dir", join(home, name)],
+    ]),
+  );
+  const first = `http://${addresses[0]}`;
+  const create = ["access", "create", "all", "--allow", "read,write,define,observe:*", "--aws", "--json"];
+  const make = async () => JSON.parse(command(...create, "--secret-file", secret, "--endpoint", first));
+  await until("kinfold starts", () => Promise.all(addresses.map((it) => ask("GET", `http://${it}/readyz`))));
+  const key = isClosed ? await until("a key", make) : null;
+  const headers = key ? { authorization: `Bearer ${key.key}` } : {};
+  const tell = async (method, path, body) => JSON.parse(await ask(method, `${first}/v1/${path}`, body, headers));
+  await until("its members", async () => (await tell("GET", "cluster")).members.filter((it) => it.up).length === 3);
+  await until("a table", () => tell("PUT", "tables/strict", '{"consistency":"strict"}'));
+  await until("its copies", async () => (await tell("GET", "cluster")).strict.says.length === 0);
+  /** The node that leads each key of a table. */
+  const leaders = async (table) => {
+    const urls = new Map();
+    for (const key of KEYS) {
+      const ring = await tell("GET", `cluster/ring/${table}/${key}`);
+      urls.set(key, `http://${addresses[NAMES.indexOf(ring.preference_list[0].node)]}`);
+    }
+    return urls;
+  };
+  return { members, first, key, headers, tell, leaders };
+}
+
+function processorUs(members) {
+  const ticks = members.map(({ pid }) => {
+    const fields = readFileSync(`/proc/${pid}/stat`, "utf8").split(") ").pop().split(" ");
+    return Number(fields[11]) + Number(fields[12]);
+  });
+  return ticks.reduce((sum, one) => sum + one) * TICK_US;
+}
+
+/** Asks for one round; in the first one for each key at least once. */
+async function measure({ members, request }, least) {
+  const [beforeUs, begun] = [processorUs(members), performance.now()];
+  let count = 0;
+  const work = async () => {
+    while (count < least || performance.now() < begun + ROUND_MS) {
+      await request(KEYS[count++ % KEYS.length]);
+    }
+  };
+  await Promise.all(Array.from({ length: AT_ONCE }, work));
+  const perSecond = (count * 1000) / (performance.now() - begun);
+  // What a store puts off counts, too.
+  await sleep(500);
+  return { us: (processorUs(members) - beforeUs) / count, perSecond };
+}
+
+const median = (numbers) => numbers.toSorted((one, other) => one - other)[numbers.length >> 1];
+
+/**
+ * Measures kinds of requests in turns, and prints each beside the first. A kind has a name, the processes whose
+ * time counts, and a function that asks for a key.
+ */
+export async function compare(kinds) {
+  const rounds = kinds.map(() => []);
+  // The first round warms up.
+  for (let round = 0; round <= ROUNDS; round++) {
+    console.error(`${kinds[0].name}: round ${round} of ${ROUNDS}`);
+    for (const [place, kind] of kinds.entries()) {
+      const measured = await measure(kind, round === 0 ? KEYS.length : 0);
+      if (round > 0) rounds[place].push(measured);
+    }
+  }
+  const row = (own) => {
+    const ratio = (figure) => median(own.map((it, round) => it[figure] / rounds[0][round][figure]));
+    return {
+      "processor time, µs": Math.round(median(own.map((it) => it.us))),
+      "times the first": Number(ratio("us").toFixed(2)),
+      "a second": Math.round(median(own.map((it) => it.perSecond))),
+      "duration, times the first": Number((1 / ratio("perSecond")).toFixed(2)),
+    };
+  };
+  console.table(Object.fromEntries(kinds.map(({ name }, place) => [name, row(rounds[place])])));
+}

@@ -1,0 +1,62 @@
+//! `POST /v1/tables/{table}/records`: a table's history as the groups keep it, for backups.
+//!
+//! Without a body the answer is a [`Settled`]. With the places of a reader in all groups, as a JSON list, it has
+//! the records behind them, by their groups. Both are in postcard, and are no contract: `kinfold backup` is of
+//! the nodes' release. Other readers have `changes?every=true`.
+
+use hyper::Response;
+use serde::{Deserialize, Serialize};
+
+use super::access::Right;
+use super::dispatch::hold;
+use super::endpoint::{About, Endpoint, Handler, whole};
+use super::problem::{Code, Problem};
+use super::room::Room;
+use super::{Answer, Api, Body, Call, items};
+use crate::protocol::access::Action;
+use crate::protocol::groups::derivations;
+use crate::protocol::strict::derived::Shelf;
+use crate::protocol::strict::request::Version;
+
+/// The longest body, in bytes: a number for each partition of the largest ring.
+const MAX_BYTES: u64 = 2 << 20;
+
+/// Where a history ends that has a record of everything that any reader has seen before the request.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Settled {
+    /// Which history this is.
+    pub shelf: Shelf,
+    /// The place in each group.
+    pub ends: Vec<Version>,
+}
+
+impl Endpoint {
+    /// The records of a history.
+    pub const RECORDS: Self = Endpoint {
+        methods: "POST",
+        about: About::Items,
+        right: Right::Table(Action::Read),
+        metric: "copies",
+        handler: Handler::Call(|api, names, call| whole(handle(api, names[0], call))),
+        paths: &[("/v1/tables/{table}/records", "")],
+    };
+}
+
+async fn handle(api: &Api, name: &str, call: &mut Call<'_>) -> Answer {
+    let (service, _pass) = (&api.service, api.upkeep.enter()?);
+    let table = items::table(service, name)?;
+    let history = derivations::history(&table);
+    let history =
+        history.ok_or_else(|| Problem::new(Code::NoChangesKept, "the table keeps no history"))?;
+    let (shelf, body) = (history.shelf, call.body.read(MAX_BYTES).await?);
+    let bytes = match serde_json::from_slice::<Vec<Option<Version>>>(&body) {
+        Ok(places) => postcard::to_stdvec(&service.records(&table, shelf, &places).await?),
+        Err(_) if body.is_empty() => {
+            let ends = service.settled(&table, shelf).await?;
+            postcard::to_stdvec(&Settled { shelf, ends })
+        }
+        Err(error) => return Err(Problem::bad_request(error)),
+    };
+    let answer = Response::new(Body::from(bytes.expect("records encode into memory")));
+    Ok(hold(&api.upkeep, answer, Room::default()).await)
+}

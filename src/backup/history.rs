@@ -1,0 +1,290 @@
+//! Histories of strict tables in a backup, by which a restore goes back to any second.
+//!
+//! A run reads a table page by page, so its items are of no single moment. Afterwards it fetches the table's
+//! history. A restore takes the items of the newest run, and undoes each change that came after the second that is
+//! wanted; without one, after the beginning of that run. A transaction has the time of its earliest record. If a
+//! change is undone, so are the later ones of its item and the rest of its transaction, whatever clocks say.
+//!
+//! ```text
+//! history     a row for each change: its item, time and transaction, and the item before it
+//! histories   for each table and run: from when to when it can be restored, and where the next run goes on
+//! ```
+//!
+//! Promises: a restored table has each transaction whole or not at all, and so have several that are restored as of
+//! one time.
+
+use std::collections::BTreeMap;
+
+use rusqlite::{OptionalExtension, params};
+
+use crate::BackupError;
+use crate::file::File;
+use crate::join::Latest;
+use crate::protocol::format::copies;
+use crate::protocol::groups::forms;
+use crate::protocol::id::{ItemKey, Partition, TableId};
+use crate::protocol::siblings::SiblingSet;
+use crate::protocol::strict::derived::history::Record;
+use crate::protocol::strict::request::{Changed, Followed, Left, Version};
+use crate::source::{Found, Source};
+use crate::verify::{self, each};
+
+const SCHEMA: &str = "
+    CREATE TABLE IF NOT EXISTS history (
+        id INTEGER PRIMARY KEY, table_name TEXT NOT NULL, item_key BLOB NOT NULL, place INTEGER NOT NULL,
+        at_us INTEGER NOT NULL, transaction_id BLOB, old BLOB, UNIQUE (table_name, item_key, place));
+    CREATE INDEX IF NOT EXISTS history_by_transaction ON history (transaction_id)
+        WHERE transaction_id IS NOT NULL;
+    CREATE TABLE IF NOT EXISTS histories (
+        table_name TEXT NOT NULL, backup INTEGER NOT NULL, since_us INTEGER NOT NULL,
+        until_us INTEGER NOT NULL, shelf BLOB NOT NULL, places TEXT NOT NULL,
+        PRIMARY KEY (table_name, backup));";
+
+/// For each item of the table `?2` that changed after the time `?1`, what it was then.
+const REWIND: &str = "
+    WITH RECURSIVE undone (id) AS (
+        SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
+            SELECT 1 FROM history WHERE transaction_id = one.transaction_id AND at_us <= ?1)
+        UNION SELECT (
+            SELECT id FROM history
+            WHERE table_name = one.table_name AND item_key = one.item_key AND place > one.place
+            ORDER BY place LIMIT 1) FROM undone JOIN history AS one USING (id)
+        UNION SELECT other.id FROM undone JOIN history AS one USING (id)
+            JOIN history AS other ON other.transaction_id = one.transaction_id)
+    INSERT INTO temp.rewound
+    SELECT item_key, id, min(place) FROM history WHERE id IN undone AND table_name = ?2 GROUP BY item_key";
+
+/// How long before the oldest second that can be restored records are kept, in microseconds: those of one
+/// transaction are written within seconds of each other, and clocks differ.
+const MARGIN_US: i64 = 30_000_000;
+
+/// One run of a backup.
+#[derive(Clone, Copy)]
+pub struct Run {
+    pub backup: i64,
+    pub begun_us: u64,
+    pub now_us: u64,
+}
+
+fn has_histories(file: &File<'_>) -> Result<bool, BackupError> {
+    file.read(file.connection.table_exists(None, "histories"))
+}
+
+/// Adds the history of a table whose items this run has read.
+pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Result<(), BackupError> {
+    let (name, sql) = (&table.name, &file.connection);
+    let Some(kept_us) = table
+        .definition
+        .history
+        .map(|kept_ms| kept_ms as i64 * 1_000)
+    else {
+        return forget(file, name, "", &[]);
+    };
+    file.run(SCHEMA)?;
+    let settled = source.settled(name)?;
+    let (begun_us, oldest_us) = (run.begun_us as i64, run.now_us as i64 - kept_us);
+    // The last run counts if the cluster has kept all that came since.
+    let last = sql.query_row(
+        "SELECT since_us, places FROM histories WHERE table_name = ?1 AND shelf = ?2 AND until_us > ?3
+         ORDER BY backup DESC",
+        params![name, settled.shelf.0, oldest_us + MARGIN_US],
+        |row| Ok((row.get::<_, i64>(0)?, row.get::<_, String>(1)?)),
+    );
+    let last = file.read(last.optional())?;
+    let last = last.and_then(|(since_us, it)| {
+        Some((since_us, serde_json::from_str::<Vec<Version>>(&it).ok()?))
+    });
+    if last.is_none() {
+        forget(file, name, "", &[])?;
+    }
+    let (since_us, places) = last.unzip();
+    let mut places = places.unwrap_or_else(|| vec![Version(0); settled.ends.len()]);
+    loop {
+        let wanted = places
+            .iter()
+            .zip(&settled.ends)
+            .map(|(place, end)| Some(*place).filter(|it| it < end));
+        let wanted: Vec<Option<Version>> = wanted.collect();
+        if wanted.iter().all(Option::is_none) {
+            break;
+        }
+        add(file, name, source.records(name, &wanted)?, &mut places)?;
+    }
+    // Nobody knows since when the history was kept before its first record.
+    let first = sql.query_row(
+        "SELECT min(at_us) FROM history WHERE table_name = ?1",
+        [name],
+        |row| row.get(0),
+    );
+    let first_us = file.read::<Option<i64>>(first)?.unwrap_or(begun_us);
+    let since_us = since_us
+        .unwrap_or(first_us)
+        .max(oldest_us + MARGIN_US)
+        .min(begun_us);
+    let places = serde_json::to_string(&places).expect("numbers");
+    let noted = sql.execute(
+        "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
+        params![
+            name,
+            run.backup,
+            since_us,
+            begun_us,
+            settled.shelf.0,
+            places
+        ],
+    );
+    file.read(noted)?;
+    forget(file, name, "AND at_us < ?2", &[since_us - MARGIN_US])
+}
+
+/// Removes the records of a table, or those of them for which this holds, and the runs that need them.
+fn forget(file: &File<'_>, table: &str, which: &str, before_us: &[i64]) -> Result<(), BackupError> {
+    if !has_histories(file)? {
+        return Ok(());
+    }
+    let values: Vec<&dyn rusqlite::ToSql> = [&table as _]
+        .into_iter()
+        .chain(before_us.iter().map(|it| it as _))
+        .collect();
+    for (from, which) in [
+        ("histories", which.replace("at_us", "until_us")),
+        ("history", which.to_owned()),
+    ] {
+        let sql = format!("DELETE FROM {from} WHERE table_name = ?1 {which}");
+        file.read(file.connection.execute(&sql, &values[..]))?;
+    }
+    Ok(())
+}
+
+/// Writes the records of one answer, and moves the reader's places on.
+fn add(
+    file: &File<'_>,
+    table: &str,
+    groups: Vec<(Partition, Followed)>,
+    places: &mut [Version],
+) -> Result<(), BackupError> {
+    let all = file.read(file.connection.unchecked_transaction())?;
+    let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
+    let mut insert = file.read(file.connection.prepare_cached(sql))?;
+    for (
+        group,
+        Followed {
+            changes, reached, ..
+        },
+    ) in groups
+    {
+        for Changed {
+            at, at_us, left, ..
+        } in changes
+        {
+            let record = match left {
+                Left::Item(row) => Record::read(&row.value),
+                _ => None,
+            };
+            let unreadable =
+                || BackupError::Unfit(format!("the history of {table} is of another release"));
+            let Record {
+                key,
+                old,
+                transaction,
+                ..
+            } = record.ok_or_else(unreadable)?;
+            let (_, partition_key, sort_key) = key.parts();
+            let key = ItemKey::new(TableId(0), &partition_key, sort_key.as_deref());
+            let old = old
+                .as_ref()
+                .map(forms::set)
+                .map(|set| copies::row_bytes(&key, set.clone(), set.hash()));
+            let row = params![
+                table,
+                key.as_bytes(),
+                at.0 as i64,
+                at_us as i64,
+                transaction.map(|it| it.0),
+                old
+            ];
+            file.read(insert.execute(row))?;
+        }
+        if let Some(place) = places.get_mut(group.0 as usize) {
+            *place = reached.max(*place);
+        }
+    }
+    file.read(all.commit())
+}
+
+/// The tables that can be restored as of a time, or else of their last run's beginning: that run, and the moment.
+pub fn moments(
+    file: &File<'_>,
+    at_us: Option<u64>,
+) -> Result<BTreeMap<String, (i64, u64)>, BackupError> {
+    if !has_histories(file)? {
+        return Ok(BTreeMap::new());
+    }
+    let sql = "SELECT table_name, backup, min(until_us, ?1) FROM histories AS one
+        WHERE (SELECT max(since_us) FROM histories WHERE table_name = one.table_name) <= max(?1, 0)
+        AND backup = (SELECT max(backup) FROM tables WHERE table_name = one.table_name AND owners_read > 0)";
+    let all = || -> rusqlite::Result<_> {
+        let read = |row: &rusqlite::Row<'_>| {
+            Ok((row.get(0)?, (row.get(1)?, row.get::<_, i64>(2)? as u64)))
+        };
+        let at_us = at_us.map_or(i64::MAX, |at_us| at_us as i64);
+        file.connection
+            .prepare(sql)?
+            .query_map([at_us], read)?
+            .collect()
+    };
+    file.read(all())
+}
+
+/// Calls back with each item that a table has in its run, or had at its moment.
+pub fn each_item(
+    file: &File<'_>,
+    table: &str,
+    latest: &Latest,
+    visit: &mut dyn FnMut(ItemKey, SiblingSet) -> Result<(), BackupError>,
+) -> Result<(), BackupError> {
+    let sql = &file.connection;
+    file.run(
+        "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
+         DELETE FROM temp.rewound;",
+    )?;
+    let rewinds = latest
+        .moment_us
+        .map(|at_us| sql.execute(REWIND, params![at_us as i64, table]));
+    let rewinds = file
+        .read(rewinds.transpose())?
+        .is_some_and(|items| items > 0);
+    let mut has_changed =
+        file.read(sql.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
+    each(file, Some(table), &mut |found| match found {
+        verify::Found::Whole(kept) if kept.was_there(latest.backup) => {
+            let key = kept.item.key();
+            let is_later = rewinds && file.read(has_changed.exists([key.as_bytes()]))?;
+            kept.item
+                .set()
+                .filter(|_| !is_later)
+                .map_or(Ok(()), |set| visit(key, set))
+        }
+        _ => Ok(()),
+    })?;
+    if !rewinds {
+        return Ok(());
+    }
+    let earlier = "SELECT history.item_key, old FROM temp.rewound JOIN history USING (id) WHERE old IS NOT NULL";
+    let mut earlier = file.read(sql.prepare(earlier))?;
+    for row in file.read(earlier.query_map([], |row| {
+        Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))
+    }))? {
+        let (key, old) = file.read(row)?;
+        let read =
+            ItemKey::decode(&key).and_then(|key| Some((copies::read_row(&key, &old).ok()?, key)));
+        let damaged = || {
+            BackupError::Damaged(format!(
+                "the history of {table} is damaged; the table stays closed"
+            ))
+        };
+        let ((set, _), key) = read.ok_or_else(damaged)?;
+        visit(key, set)?;
+    }
+    Ok(())
+}

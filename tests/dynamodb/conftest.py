@@ -1,0 +1,44 @@
+import os
+
+import pytest
+from cluster import Cluster
+from world import client
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _environment():
+    """Nothing of the machine's user counts, and no SDK looks for credentials anywhere."""
+    for name in [name for name in os.environ if name.startswith(("AWS_", "KINFOLD_"))]:
+        del os.environ[name]
+    os.environ.update(
+        AWS_ACCESS_KEY_ID="any",
+        AWS_SECRET_ACCESS_KEY="any",
+        AWS_REGION="us-east-1",
+        AWS_DEFAULT_REGION="us-east-1",
+        AWS_EC2_METADATA_DISABLED="true",
+        AWS_CONFIG_FILE=os.devnull,
+        AWS_SHARED_CREDENTIALS_FILE=os.devnull,
+    )
+
+
+@pytest.fixture(scope="session")
+def nodes(tmp_path_factory):
+    with Cluster(tmp_path_factory.mktemp("nodes"), {}) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def cluster(nodes):
+    """Three nodes, all up: an earlier test may have left one dead."""
+    nodes.start()
+    return nodes
+
+
+@pytest.fixture
+def clients(cluster):
+    return [client(endpoint) for endpoint in cluster.endpoints]
+
+
+@pytest.fixture
+def db(clients):
+    return clients[0]

@@ -1,0 +1,100 @@
+"""`kinfold import`, `kinfold export`, and backups of tables of this API."""
+
+import gzip
+import json
+import subprocess
+
+import pytest
+from cluster import PROGRAM
+from world import fill, http, index, item, kinfold, make, pages, until
+
+ALL_TYPES = {
+    "n": {"N": "1234567890123456789012345678.9012345678"},
+    "sets": {"L": [{"SS": ["a"]}, {"NS": ["1"]}, {"BS": [b"\0"]}]},
+    "rest": {"M": {"b": {"B": b"\xff"}, "so": {"BOOL": True}, "none": {"NULL": True}}},
+}
+
+
+@pytest.fixture
+def run(cluster, tmp_path):
+    def run(*arguments, **more):
+        return kinfold(*arguments, "--endpoint", cluster.endpoints[0], cwd=tmp_path, **more)
+
+    return run
+
+
+def everything(db, table, **more):
+    return sorted(pages(db.scan, TableName=table, **more), key=lambda it: str(it["pk"]))
+
+
+def test_an_export_and_a_backup_give_the_same_table_back(db, run, tmp_path):
+    table = make(db, types={"pk": "N", "g": "B"}, GlobalSecondaryIndexes=[index("by_g", "g")])
+    fill(db, table, [item(pk=n, g=b"g", text="x" * 30_000) | ALL_TYPES for n in range(60)])
+    run("export", table, "out")
+    assert "exists" in run("export", table, "out", fails=True)
+    first = json.loads(
+        gzip.decompress((tmp_path / "out/data/items.json.gz").read_bytes()).split()[0]
+    )
+    assert first["Item"]["n"] == ALL_TYPES["n"]
+    (tmp_path / "out/manifest-files.json").write_text('{"itemCount":60}')
+    run("import", "imported", "out")
+    run("backup", "all.backup", "--table", table)
+    run("restore", "all.backup", "--table", table, "--as", "restored")
+    expected = everything(db, table)
+    for copy in ("imported", "restored"):
+        assert everything(db, copy) == expected
+        until(lambda copy=copy: everything(db, copy, IndexName="by_g") == expected)
+
+
+@pytest.mark.parametrize(
+    "saved",
+    [
+        b'pk,name\n1,"Zo\xc3\xab, jr"\n2,\n',
+        b"\xef\xbb\xbfsep=;\r\n pk ;name\r\n;\r\n1;Zo\xc3\xab, jr\r\n2;old\r\n2\r\n",
+        "pk\tname\r\n1\tZoë, jr\r\n2\t\r\n".encode("utf-16"),
+        gzip.compress('name,pk\n"Zoë, jr",1.0\n,2'.encode()),
+    ],
+)
+def test_a_table_as_people_save_it(db, run, tmp_path, saved):
+    table = make(db, types={"pk": "N"})
+    (tmp_path / "in.csv").write_bytes(saved)
+    run("import", table, "in.csv")
+    assert everything(db, table) == [item(pk=1, name="Zoë, jr"), item(pk=2)]
+    run("export", table, "out.csv")
+    assert sorted((tmp_path / "out.csv").read_text().splitlines()) == [
+        '"Zoë, jr",1',
+        ",2",
+        "name,pk",
+    ]
+
+
+def test_a_wrong_line_is_named_and_nothing_is_written(db, run, tmp_path):
+    table = make(db)
+    for last, why in [('{"other":1}', 'lacks the key "pk"'), ("{", "one whole JSON object")]:
+        (tmp_path / "in.ndjson").write_text('{"pk":"a"}\n' * 2_000 + last)
+        told = run("import", table, "in.ndjson", fails=True)
+        assert "in.ndjson, line 2001" in told and why in told
+    assert everything(db, table) == []
+
+
+@pytest.mark.parametrize("settings", [("--consistency", "strict"), ()])
+def test_tables_of_the_own_api_and_a_break(cluster, run, tmp_path, settings):
+    table, copy = f"own{len(settings)}", f"copy{len(settings)}"
+    lines = [f'{{"id":{n},"n":1.10000000000000000001}}' for n in range(4_000)]
+    (tmp_path / "in.ndjson").write_text("\n".join(lines))
+    for name in (table, copy):
+        run("table", "set", name, *settings)
+    command = ["import", table, "in.ndjson", "--partition-key", "id", "--json"]
+    note = tmp_path / f"{table}.import"
+    with subprocess.Popen(
+        [PROGRAM, *command, "--endpoint", cluster.endpoints[0]], cwd=tmp_path
+    ) as first:
+        until(lambda: note.exists() and json.loads(note.read_text())["reached"]["items"] > 0)
+        first.kill()
+    assert json.loads(run(*command))["before"] > 0 and not note.exists()
+    run("export", table, "out.ndjson", "--partition-key", "id")
+    assert sorted((tmp_path / "out.ndjson").read_text().split()) == sorted(lines)
+    http(f"{cluster.endpoints[0]}/v1/tables/{table}/items/%FF", b"\xfe", "PUT")
+    run("export", table, "whole.ndjson.gz")
+    run("import", copy, "whole.ndjson.gz")
+    assert http(f"{cluster.endpoints[0]}/v1/tables/{copy}/items/%FF")[2] == b"\xfe"
