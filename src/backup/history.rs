@@ -288,3 +288,51 @@ pub fn each_item(
     }
     Ok(())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The changes of the table `t` that are the first to be undone of their items, by their places. Each change
+    /// has a table, an item, a time and perhaps a transaction; its place is that in the list.
+    fn undone(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
+        let sql = rusqlite::Connection::open_in_memory().expect("memory");
+        let rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";
+        sql.execute_batch(&format!("{SCHEMA}{rewound}"))
+            .expect("tables");
+        for ((table, item, at_us, transaction), place) in changes.iter().zip(0..) {
+            let insert = "INSERT INTO history VALUES (?1, ?2, ?3, ?1, ?4, ?5, NULL)";
+            sql.execute(insert, params![place, table, item, at_us, transaction])
+                .expect("a row");
+        }
+        sql.execute(REWIND, params![at_us, "t"]).expect("it runs");
+        let mut first = sql
+            .prepare("SELECT id FROM rewound ORDER BY id")
+            .expect("a query");
+        let first = first.query_map([], |row| row.get(0)).expect("rows");
+        first.collect::<Result<_, _>>().expect("numbers")
+    }
+
+    #[test]
+    fn a_transaction_counts_from_its_first_record_in_any_table() {
+        let changes = [
+            ("other", "a", 10, Some("x")),
+            ("t", "b", 30, Some("x")),
+            ("t", "b", 40, None),
+        ];
+        assert_eq!(undone(&changes, 9), [1]);
+        assert_eq!(undone(&changes, 20), [2]);
+        assert_eq!(undone(&changes, 40), [0; 0]);
+    }
+
+    #[test]
+    fn what_follows_an_undone_change_is_undone_whatever_clocks_say() {
+        let changes = [
+            ("t", "a", 30, None),
+            ("t", "a", 10, Some("x")),
+            ("t", "b", 10, Some("x")),
+            ("t", "c", 10, None),
+        ];
+        assert_eq!(undone(&changes, 20), [0, 2]);
+    }
+}

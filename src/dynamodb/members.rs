@@ -97,7 +97,16 @@ pub fn table_name(name: &str, place: &str) -> Result<String> {
 
 /// The name of the table in an ARN. Region and account do not count.
 pub fn table_of_arn(arn: &str) -> Option<&str> {
-    let resource = arn.strip_prefix("arn:")?.splitn(5, ':').nth(4)?;
+    // Answers to batches repeat it as it is.
+    let is_plain = |rest: &&str| {
+        rest.bytes()
+            .all(|it| it.is_ascii_graphic() && !b"\"\\".contains(&it))
+    };
+    let resource = arn
+        .strip_prefix("arn:")
+        .filter(is_plain)?
+        .splitn(5, ':')
+        .nth(4)?;
     resource.strip_prefix("table/")?.split('/').next()
 }
 

@@ -331,7 +331,6 @@ test('a table of the DynamoDB API shows its items and indexes, and is not writte
   await page.getByRole('button', { name: 'Look up' }).click();
   await page.getByRole('link', { name: 'first' }).waitFor();
   assert.deepEqual(await barriers(page), []);
-  await page.screenshot({ path: '/tmp/indexes.png' });
   await check();
 });
 

@@ -2,6 +2,7 @@ import os
 
 import pytest
 from cluster import Cluster
+
 from world import client
 
 

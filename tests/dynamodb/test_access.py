@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import pytest
 from cluster import PROGRAM, free_ports
+
 from world import client, http, item, kinfold, make, raw, refused, until
 
 

@@ -6,6 +6,7 @@ import uuid
 from concurrent.futures import ThreadPoolExecutor
 
 from botocore.exceptions import ClientError
+
 from world import anywhere, fill, item, make, refused, until
 
 ACCOUNTS = "abcdef"

@@ -6,6 +6,7 @@ import time
 import zlib
 
 import pytest
+
 from world import (
     client,
     defined,

@@ -6,6 +6,7 @@ import subprocess
 
 import pytest
 from cluster import PROGRAM
+
 from world import fill, http, index, item, kinfold, make, pages, until
 
 ALL_TYPES = {

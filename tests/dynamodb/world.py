@@ -126,7 +126,9 @@ def raw(endpoint, operation, request, **headers):
 
 def kinfold(*arguments, fails=False, **more):
     """Runs a command, and returns what it printed: its error, if it is to fail."""
-    done = subprocess.run([PROGRAM, *map(str, arguments)], capture_output=True, text=True, **more)
+    done = subprocess.run(
+        [PROGRAM, *map(str, arguments)], capture_output=True, text=True, check=False, **more
+    )
     assert (done.returncode != 0) == fails, done.stderr
     return done.stderr if fails else done.stdout
 

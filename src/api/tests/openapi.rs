@@ -10,6 +10,9 @@ use crate::openapi::document;
 
 const ITEM: &str = "/v1/tables/{table}/items/{partition_key}";
 
+/// The DynamoDB API has Amazon's description, and the records of a history are for backups alone.
+const LEFT_OUT: [&str; 2] = ["/", "/v1/tables/{table}/records"];
+
 #[test]
 fn every_path_is_described_with_its_methods() {
     let document = document();
@@ -28,7 +31,7 @@ fn every_path_is_described_with_its_methods() {
             );
             published.insert(*path);
         }
-        if !endpoint.is_peer() {
+        if !endpoint.is_peer() && !LEFT_OUT.contains(&endpoint.paths[0].0) {
             assert_eq!(described, allowed, "{:?}", endpoint.paths[0].0);
         }
     }
