@@ -77,6 +77,8 @@ done
 compile kinfold-misbehave
 cp "$(core kinfold-misbehave)" "$output/test/misbehave.core.wasm"
 encode "$(core kinfold-misbehave)" "$output/test/misbehave.wasm"
+compile kinfold-unsorted
+encode "$(core kinfold-unsorted)" "$output/test/unsorted.wasm"
 compile kinfold-imports
 encode --allow-imports "$(core kinfold-imports)" "$output/test/imports.wasm"
 

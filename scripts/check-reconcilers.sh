@@ -14,12 +14,12 @@ prebuilt=$root/reconcilers/prebuilt
 
 # One line for each file that a module is made from: manifests, lock, Rust, C, WIT,
 # the tool that encodes, and the script that runs it all. Not the law check, which
-# judges modules, nor the histories of tests: they are in none.
+# judges modules, nor the histories and sessions of tests: they are in none.
 sources() {
     cd "$root"
     find wit reconcilers scripts/build-reconcilers.sh \
         \( -path reconcilers/target -o -path reconcilers/prebuilt -o -path reconcilers/laws \
-        -o -path reconcilers/histories \) -prune -o -type f \
+        -o -path reconcilers/histories -o -path reconcilers/sessions \) -prune -o -type f \
         \( -name '*.rs' -o -name '*.c' -o -name '*.wit' -o -name Cargo.toml -o -name Cargo.lock \
         -o -path '*/.cargo/*' -o -name build-reconcilers.sh \) -print0 |
         LC_ALL=C sort --zero-terminated |
@@ -46,7 +46,7 @@ if ! difference=$(diff "$prebuilt/SOURCES.sha256" <(sources)); then
 fi
 missing=0
 built_ins=("$root"/reconcilers/built-in/*)
-for module in "${built_ins[@]##*/}" test/misbehave.core test/misbehave test/imports test/c-bitmap; do
+for module in "${built_ins[@]##*/}" test/misbehave.core test/misbehave test/unsorted test/imports test/c-bitmap; do
     if [[ ! -s $prebuilt/$module.wasm ]]; then
         echo "reconcilers/prebuilt/$module.wasm is not there: run scripts/build-reconcilers.sh" >&2
         missing=1

@@ -10,7 +10,7 @@
 
 import { createHash, createHmac, randomUUID } from "node:crypto";
 import { basename } from "node:path";
-import { ask, compare, freeAddresses, kinfold, start, until } from "./comparing.mjs";
+import { ask, compare, freeAddresses, KEYS, kinfold, start, until } from "./comparing.mjs";
 
 const [program, ...emulators] = process.argv.slice(2);
 if (!program) {
@@ -21,30 +21,34 @@ const ATTRIBUTES = Object.fromEntries([..."abcdefghi"].map((name) => [name, { S:
 const item = (key) => ({ ...ATTRIBUTES, pk: { S: key } });
 const ANY = { aws_access_key_id: "any", aws_secret_access_key: "any" };
 
-/** Asks for an operation, signed as SDKs do it. */
-function call(url, key, operation, request) {
+/** Signs a request as SDKs do it, and returns a function that sends it. That works for a quarter of an hour. */
+function signed(url, key, operation, request) {
   const body = JSON.stringify({ TableName: "items", ...request });
   const time = new Date().toISOString().replace(/[-:]|\.\d+/g, "");
-  const signed = {
+  const fields = {
     "content-type": "application/x-amz-json-1.0",
     host: url.slice("http://".length),
     "x-amz-date": time,
     "x-amz-target": `DynamoDB_20120810.${operation}`,
   };
   const hash = (text) => createHash("sha256").update(text).digest("hex");
-  const [names, scope] = [Object.keys(signed).join(";"), `${time.slice(0, 8)}/us-east-1/dynamodb/aws4_request`];
-  const lines = Object.entries(signed).map(([name, value]) => `${name}:${value}\n`);
+  const [names, scope] = [Object.keys(fields).join(";"), `${time.slice(0, 8)}/us-east-1/dynamodb/aws4_request`];
+  const lines = Object.entries(fields).map(([name, value]) => `${name}:${value}\n`);
   const canonical = `POST\n/\n\n${lines.join("")}\n${names}\n${hash(body)}`;
   const steps = [...scope.split("/"), `AWS4-HMAC-SHA256\n${time}\n${scope}\n${hash(canonical)}`];
   const mac = (secret, text) => createHmac("sha256", secret).update(text).digest();
   const signature = steps.reduce(mac, `AWS4${key.aws_secret_access_key}`).toString("hex");
   const credential = `Credential=${key.aws_access_key_id}/${scope}`;
-  return ask("POST", url, body, {
-    ...signed,
-    authorization: `AWS4-HMAC-SHA256 ${credential}, SignedHeaders=${names}, Signature=${signature}`,
-    "amz-sdk-invocation-id": randomUUID(),
-    "amz-sdk-request": "attempt=1; max=3",
-  });
+  const { host, ...headers } = fields;
+  headers.authorization = `AWS4-HMAC-SHA256 ${credential}, SignedHeaders=${names}, Signature=${signature}`;
+  headers["amz-sdk-request"] = "attempt=1; max=3";
+  return () => ask("POST", url, body, Object.assign(headers, { "amz-sdk-invocation-id": randomUUID() }));
+}
+
+/** Sends for each key what `prepare` made for it the first time, so that the client's work is not measured. */
+function prepared(prepare) {
+  const senders = new Map();
+  return (key) => (senders.get(key) ?? senders.set(key, prepare(key)).get(key))();
 }
 
 /** Makes the table, and returns the two kinds of requests. */
@@ -54,13 +58,13 @@ async function served(name, members, urlOf, credentials = ANY) {
     AttributeDefinitions: [{ AttributeName: "pk", AttributeType: "S" }],
     BillingMode: "PAY_PER_REQUEST",
   };
-  const put = (key) => call(urlOf(key), credentials, "PutItem", { Item: item(key) });
-  const get = (key) => call(urlOf(key), credentials, "GetItem", { Key: { pk: { S: key } }, ConsistentRead: true });
-  await until(`${name} starts`, () => call(urlOf("k0"), credentials, "CreateTable", table));
-  await until("its table", () => put("k0"));
+  const put = (key) => signed(urlOf(key), credentials, "PutItem", { Item: item(key) });
+  const get = (key) => signed(urlOf(key), credentials, "GetItem", { Key: { pk: { S: key } }, ConsistentRead: true });
+  await until(`${name} starts`, signed(urlOf("k0"), credentials, "CreateTable", table));
+  await until("its table", put("k0"));
   return [
-    { name: `PutItem, ${name}`, members, request: put },
-    { name: `GetItem, ${name}`, members, request: get },
+    { name: `PutItem, ${name}`, members, request: prepared(put) },
+    { name: `GetItem, ${name}`, members, request: prepared(get) },
   ];
 }
 
@@ -72,7 +76,8 @@ for (const isClosed of [false, true]) {
   urls = await leaders("items");
   const path = (it) => `${strict.get(it)}/v1/tables/strict/items/${it}`;
   const named = () => ({ ...headers, "idempotency-key": randomUUID(), "kinfold-attempt": "1" });
-  const put = (it) => ask("PUT", path(it), JSON.stringify(item(it)), named());
+  const bodies = new Map(KEYS.map((it) => [it, JSON.stringify(item(it))]));
+  const put = (it) => ask("PUT", path(it), bodies.get(it), named());
   await compare([{ name: "PUT", members, request: put }, kinds[0]]);
   await compare([{ name: "GET", members, request: (it) => ask("GET", path(it), null, headers) }, kinds[1]]);
   for (const member of members) member.kill("SIGKILL");

@@ -3,8 +3,7 @@
 
 import { execFileSync, spawn } from "node:child_process";
 import { mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
-import http from "node:http";
-import { createServer } from "node:net";
+import { connect, createServer } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
@@ -53,20 +52,40 @@ export async function until(what, look) {
   throw new Error(`not within a minute: ${what}`);
 }
 
-const agent = new http.Agent({ keepAlive: true });
+/** Connections that wait for a request, by their addresses. */
+const idle = new Map();
 
-/** One exchange over HTTP/1.1 that has to succeed. */
+function connection(host) {
+  if (!idle.has(host)) idle.set(host, []);
+  let socket;
+  while ((socket = idle.get(host).pop())) if (socket.writable) return socket;
+  socket = connect({ host: "127.0.0.1", port: host.split(":")[1], noDelay: true });
+  socket.on("data", (part) => socket.take(part));
+  socket.on("error", () => {});
+  return socket.on("close", () => socket.fail(new Error(`${host} closed the connection`)));
+}
+
+/**
+ * One exchange over HTTP/1.1 that has to succeed, and whose answer has a length. Node's own client takes more time
+ * than the servers: they would wait for it, and be measured at another load for each kind of request.
+ */
 export function ask(method, url, body, headers = {}) {
+  const [, host, path] = /^http:\/\/([^/]+)(.*)$/.exec(url);
+  let head = `${method} ${path || "/"} HTTP/1.1\r\ncontent-length: ${body?.length ?? 0}\r\nhost: ${host}\r\n`;
+  for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
   return new Promise((done, fail) => {
-    const request = http.request(url, { method, agent, headers }, (answer) => {
-      const parts = [];
-      answer.on("data", (part) => parts.push(part));
-      answer.on("end", () => {
-        const text = Buffer.concat(parts);
-        answer.statusCode < 300 ? done(text) : fail(new Error(`${url}: ${text}`));
-      });
-    });
-    request.on("error", fail).end(body);
+    const socket = connection(host);
+    let answer = "";
+    socket.fail = fail;
+    socket.take = (part) => {
+      answer += part.toString("latin1");
+      const start = answer.indexOf("\r\n\r\n") + 4;
+      const fields = answer.slice(0, start);
+      if (start < 4 || answer.length < start + Number(/content-length: (\d+)/i.exec(fields)?.[1] ?? 0)) return;
+      /connection: close/i.test(fields) ? socket.end() : idle.get(host).push(socket);
+      answer[9] === "2" ? done(answer.slice(start)) : fail(new Error(`${url}: ${answer}`));
+    };
+    socket.write(`${head}\r\n${body ?? ""}`, "latin1");
   });
 }
 

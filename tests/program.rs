@@ -26,4 +26,5 @@ mod membership;
 mod quorums;
 mod reconcilers;
 mod strict;
+mod texts;
 mod upgrade;

@@ -344,6 +344,7 @@ impl Used {
                 Asked::Eventual(item) => match &item.ask {
                     Ask::Put { value, .. } => usage::of_write(value.len()),
                     Ask::Operate { operation } => usage::of_write(operation.len()),
+                    Ask::Edit(edit) => usage::of_write(edit.body.len()),
                     Ask::Delete { .. } | Ask::Restore { .. } => usage::of_write(0),
                     Ask::Get { .. } | Ask::Explain => usage::READ,
                 },

@@ -4,6 +4,7 @@
 //! `/{pk}` and `/{pk}/operations`, with them `/{pk}/{sk}` and `/{pk}/{sk}/operations`. A POST
 //! always means operations; an item whose sort key is `operations` is reached by the other methods.
 
+pub(super) mod edits;
 mod endpoint;
 mod refusals;
 
@@ -286,13 +287,12 @@ async fn put(
     if representation || target.table.module.is_some() {
         target.find_room(service, pass, &mut quorum).await?;
     }
-    let ask = Ask::Put {
-        client,
-        value,
-        content_type,
-        representation,
-    };
+    let ask = edits::put(&target.table, (value, content_type), client, representation);
     let told = target.write(service, quorum, ask, once, ends_us).await;
+    if target.table.is_edited() {
+        let preference = representation.then_some("return=representation");
+        return edits::answer(target, call, told, preference);
+    }
     if let NodeResponse::Absent { context } = told {
         // The module folds the stored siblings into a deletion. The write itself succeeded, and a
         // 404 would tell the client otherwise.
@@ -357,8 +357,18 @@ async fn operate(
     let request: [&[u8]; 2] = [b"POST", &operation];
     let once = once::of_request(said, &parts.headers, &target.key, &request, text)?;
     target.find_room(service, pass, &mut quorum).await?;
-    let ask = Ask::Operate { operation };
+    // Other data types ignore a context.
+    let client = match target.table.is_edited() {
+        true => token::of_request(said, &parts.headers, &target.key)?,
+        false => None,
+    };
+    let is_minimal = client.is_some() && prefers(said, &parts.headers, "minimal");
+    let is_brief = is_minimal || (client.is_some() && !target.may_read(call));
+    let ask = edits::operation(&target.table, operation, client, is_brief);
     let mut told = target.write(service, quorum, ask, once, ends_us).await;
+    if is_brief {
+        return edits::answer(target, call, told, is_minimal.then_some("return=minimal"));
+    }
     if !target.may_read(call) {
         told = without_view(told);
     }
@@ -531,6 +541,11 @@ fn represent_siblings(
 
 /// Whether the client asks for the representation (RFC 7240).
 pub(super) fn prefers_representation(said: RequestHeaders, request: &HeaderMap) -> bool {
+    prefers(said, request, "representation")
+}
+
+/// Whether the client prefers this `return`.
+fn prefers(said: RequestHeaders, request: &HeaderMap, wanted: &str) -> bool {
     if !said.has(RequestHeaders::PREFERENCE) {
         return false;
     }
@@ -541,10 +556,5 @@ pub(super) fn prefers_representation(said: RequestHeaders, request: &HeaderMap) 
         .flat_map(|value| value.split(','))
         .filter_map(|preference| preference.split(';').next()?.split_once('='))
         .find(|(name, _)| name.trim().eq_ignore_ascii_case("return"))
-        .is_some_and(|(_, value)| {
-            value
-                .trim()
-                .trim_matches('"')
-                .eq_ignore_ascii_case("representation")
-        })
+        .is_some_and(|(_, value)| value.trim().trim_matches('"').eq_ignore_ascii_case(wanted))
 }

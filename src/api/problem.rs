@@ -56,6 +56,7 @@ pub enum Code {
     TooManySiblings,
     OutcomeForgotten,
     OperationRefused,
+    StoredBefore,
     BatchIncomplete,
     NotStrict,
     TransactionRefused,
@@ -184,6 +185,11 @@ impl Code {
                 S::CONFLICT,
                 "operation_refused",
                 "The item's state does not allow the operation",
+            ),
+            Code::StoredBefore => (
+                S::CONFLICT,
+                "stored_before",
+                "The edit was stored before, and its context is not known",
             ),
             Code::BatchIncomplete => (
                 S::CONFLICT,

@@ -35,8 +35,8 @@ const JSON: &str = "application/json";
 pub(super) fn kind(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
-        // For programs that know two kinds; `strict_only` tells them apart.
-        ModuleKind::DataType | ModuleKind::StrictType => "data-type",
+        // For programs that know two kinds; `strict_only` and `editable` tell them apart.
+        ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType => "data-type",
     }
 }
 
@@ -121,6 +121,7 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
         "size_bytes": module.size_bytes,
         "kind": kind(module.kind),
         "strict_only": module.kind == ModuleKind::StrictType,
+        "editable": module.kind == ModuleKind::EditedType,
         "eager": module.folds_eagerly(),
         "summary": module.summary.as_ref(),
         "version": module.version.as_ref(),

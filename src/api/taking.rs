@@ -15,7 +15,7 @@ const ALLOW_OPERATIONS: &str = "GET, HEAD, DELETE";
 
 /// The methods that an item of this table takes.
 pub fn methods(table: &Table) -> &'static str {
-    match table.is_data_type() {
+    match table.is_data_type() && !table.is_edited() {
         true => ALLOW_OPERATIONS,
         false => ALLOW_VALUES,
     }
@@ -88,7 +88,7 @@ fn moved(table: &Table, new: &str) -> Problem {
 
 /// Refuses values for a table that accepts none.
 pub fn values(table: &Table) -> Result<(), Problem> {
-    if table.is_data_type() {
+    if table.is_data_type() && !table.is_edited() {
         return Err(Problem::new(
             Code::OperationsOnly,
             "the table's reconciler is a data type, which keeps a state of its own: POST an \

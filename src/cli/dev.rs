@@ -96,8 +96,18 @@ pub struct DevArgs {
     /// Ask for keys, and speak TLS: a key and certificates are made on the spot
     #[arg(long)]
     secure: bool,
+    /// Take requests from the pages of this site, like http://127.0.0.1:8000
+    #[arg(long, value_name = "URL", value_parser = site)]
+    origin: Vec<String>,
     #[command(flatten)]
     log: LogArgs,
+}
+
+fn site(text: &str) -> Result<String, String> {
+    let parsed = text.parse::<crate::api::access::browsers::Site>();
+    parsed
+        .map(|_| text.to_owned())
+        .map_err(|why| why.to_string())
 }
 
 pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
@@ -133,6 +143,7 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
         if let Some(closed) = &closed {
             closed.apply(&mut config);
         }
+        config.access.origins.clone_from(&args.origin);
         if args.data_dir.is_none() {
             // Data that is deleted with the process need not be on the disk before an answer.
             config.node.durability = Durability::Os;

@@ -387,7 +387,7 @@ impl Catalog {
         seen: Option<&TableDefinition>,
         definition: TableDefinition,
     ) {
-        self.raise(definition.since());
+        self.raise_for(&definition);
         match self.tables.get_mut(name) {
             Some(entry) => entry.set(seen, &definition),
             None => {
@@ -401,7 +401,7 @@ impl Catalog {
     /// other nodes know of that name.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
-            self.raise(definition.since());
+            self.raise_for(&definition);
             let first = TableEntry::new(1, 0, Some(definition));
             self.tables.insert(name.into(), first);
         }
@@ -452,7 +452,7 @@ impl Catalog {
             name,
             ReconcilerDefinition { current, modules },
         );
-        if kind == ModuleKind::StrictType {
+        if kind.novelty().is_some() {
             self.raise(SINCE_STRICT_TYPES);
         }
         true

@@ -422,7 +422,14 @@ impl Membership {
     /// # Errors
     /// Names the members that have to be upgraded first.
     pub fn all_know(&self, change: &CatalogChange) -> Result<(), ChangeRefused> {
-        let Some((what, since)) = change.needed() else {
+        // Earlier releases do not know all built-in modules, and would store values in their tables.
+        let of_module = match change {
+            CatalogChange::SetTable { definition, .. } => self.catalog().novelty_of(definition),
+            _ => None,
+        };
+        let of_module = of_module.map(|what| (what.into(), super::catalog::SINCE_STRICT_TYPES));
+        let needed = of_module.into_iter().chain(change.needed());
+        let Some((what, since)) = needed.max_by_key(|(_, since)| *since) else {
             return Ok(());
         };
         let members = self.older_than(since);

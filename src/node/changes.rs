@@ -258,7 +258,9 @@ fn form<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Form<'c> {
     });
     match module.map(|module| module.kind) {
         Some(ModuleKind::Reconciler) => Form::Values,
-        Some(ModuleKind::DataType | ModuleKind::StrictType) => Form::States(name),
+        Some(ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType) => {
+            Form::States(name)
+        }
         None => Form::Unknown,
     }
 }

@@ -95,6 +95,7 @@
 pub mod changes;
 mod cluster;
 mod counters;
+pub mod editing;
 pub mod effect;
 pub mod exchange;
 pub mod format;

@@ -15,6 +15,7 @@ use super::access::limits::{ShareId, Usage};
 use super::catalog::{Catalog, Digest};
 use super::context::Context;
 use super::dot::Dot;
+use super::editing::Edit;
 use super::effect::{Address, GuestCost, StoreError};
 use super::id::{ClusterId, ItemKey, NodeId, Partition, TableId};
 use super::membership::{GossipMessage, News, Summary};
@@ -94,6 +95,8 @@ pub enum Ask {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         set: SiblingSet,
     },
+    /// Changes a version of a data type that the client has read.
+    Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] Edit),
 }
 
 impl Ask {
@@ -103,6 +106,7 @@ impl Ask {
         match self {
             Ask::Put { value, .. } => value.len(),
             Ask::Operate { operation } => operation.len(),
+            Ask::Edit(edit) => edit.body.len(),
             Ask::Restore { set } => set.room_bytes(),
             Ask::Get { .. } | Ask::Delete { .. } | Ask::Explain => 0,
         }

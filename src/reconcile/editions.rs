@@ -94,6 +94,7 @@ mod tests {
                 key: ItemKey::new(TableId(1), b"k", None),
                 siblings: siblings.collect(),
                 operation: Some(Operation {
+                    basis: None,
                     body: Bytes::copy_from_slice(operation.as_bytes()),
                     dot: dot(node, counter),
                     written_at_us: 1,

@@ -168,7 +168,7 @@ impl Subject for Module<'_> {
     fn kind(&self) -> Kind {
         match self.loaded.kind() {
             ModuleKind::Reconciler => Kind::Reconciler,
-            ModuleKind::DataType => Kind::DataType,
+            ModuleKind::DataType | ModuleKind::EditedType => Kind::DataType,
             ModuleKind::StrictType => Kind::Strict,
         }
     }
@@ -205,6 +205,7 @@ impl Subject for Module<'_> {
     ) -> Result<Vec<u8>, kinfold_laws::Failure> {
         is_wanted()?;
         let operation = Operation {
+            basis: None,
             body: Bytes::copy_from_slice(operation),
             dot: guest_dot(&event.dot),
             written_at_us: event.written_at_us,
@@ -230,6 +231,10 @@ impl Subject for Module<'_> {
             body: view.body.into(),
             content_type: view.content_type.to_string(),
         })
+    }
+
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        self.sandbox.calls_equal(self.loaded, one, other)
     }
 
     fn usage(&self) -> Option<Usage> {

@@ -299,6 +299,7 @@ mod tests {
             asked.digest = COUNTER;
             asked.render = true;
             asked.operation = Some(Operation {
+                basis: None,
                 body: Bytes::from_static(amount.as_bytes()),
                 dot: dot(number),
                 written_at_us: 1,
@@ -325,6 +326,7 @@ mod tests {
     fn operations_add_lines() {
         let mut asked = request(&[]);
         asked.operation = Some(Operation {
+            basis: None,
             body: Bytes::from_static(b"b\na"),
             dot: dot(1),
             written_at_us: 1,

@@ -97,7 +97,7 @@ impl Case {
             (sibling.dot, size).hash(&mut set);
         }
         let operation = request.operation.as_ref();
-        operation.map(|operation| &operation.body).hash(&mut set);
+        operation.map(|it| (&it.body, &it.basis)).hash(&mut set);
         Case {
             digest: request.digest,
             lane: match operation {

@@ -23,7 +23,7 @@ use crate::protocol::catalog::{Digest, Lawfulness, ModuleInfo};
 /// here and its source in `reconcilers/built-in/`.
 macro_rules! embedded {
     ($folder:literal) => {
-        embedded!($folder, "cart-union" "counter" "lww" "lww-map" "or-cart" "or-set" "pn-counter")
+        embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text")
     };
     ($folder:literal, $($name:literal)*) => {
         &[$((

@@ -112,6 +112,7 @@ impl Trial {
             let mut state: Option<Bytes> = None;
             for (body, counter) in operations.zip(1..) {
                 let operation = Operation {
+                    basis: None,
                     body,
                     dot: Dot { actor, counter },
                     written_at_us: counter,

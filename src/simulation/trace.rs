@@ -124,6 +124,7 @@ impl Tracer {
 pub(super) fn ask(ask: &Ask) -> String {
     match ask {
         Ask::Get { .. } => "a read".to_owned(),
+        Ask::Edit(edit) => format!("the edit {}", edit.body.escape_ascii()),
         Ask::Explain => "an explained read".to_owned(),
         Ask::Put { client, value, .. } => {
             format!("a write of {} over {client:?}", value.escape_ascii())

@@ -236,6 +236,10 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         was.get("/v1/tables/notes/items/none")
             .refused(401, "revoked");
         // Whoever asks why the service gets 401 finds the key's name there, and not a line for each.
+        // A thread of its own writes the log.
+        until("the log has it", || {
+            node.said().contains("code=\"revoked\"")
+        });
         let said = node.said();
         let mut lines = said
             .lines()

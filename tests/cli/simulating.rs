@@ -23,6 +23,9 @@ fn a_lawful_module_converges() {
         assert!(text.contains("converges"), "{text}");
         assert!(text.contains("equal byte for byte"), "{text}");
     }
+    for module in ["text.wasm", "test/unsorted.wasm"] {
+        simulate(&[&prebuilt(module), "--seed", "1", "--minutes", "0.02"]).code(0);
+    }
     let module = prebuilt("lww.wasm");
     let arguments = [&module[..], "--seed", "1", "--minutes", "0.02", "--json"];
     let played = simulate(&arguments).code(0);

@@ -26,7 +26,7 @@ export async function until(what, isSo) {
 }
 
 /** Ports that were free a moment ago. */
-async function freePorts(count) {
+export async function freePorts(count) {
   const servers = [];
   for (let at = 0; at < count; at += 1) {
     const server = createServer();

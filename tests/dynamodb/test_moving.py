@@ -52,6 +52,7 @@ def test_an_export_and_a_backup_give_the_same_table_back(db, run, tmp_path):
     [
         b'pk,name\n1,"Zo\xc3\xab, jr"\n2,\n',
         b"\xef\xbb\xbfsep=;\r\n pk ;name\r\n;\r\n1;Zo\xc3\xab, jr\r\n2;old\r\n2\r\n",
+        "pk; name\n1; Zoë, jr\n2; \n".encode(),
         "pk\tname\r\n1\tZoë, jr\r\n2\t\r\n".encode("utf-16"),
         gzip.compress('name,pk\n"Zoë, jr",1.0\n,2'.encode()),
     ],

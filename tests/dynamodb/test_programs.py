@@ -106,3 +106,29 @@ def test_the_calls_of_terraform(clients):
     three.delete_table(**table)
     with refused("ResourceNotFoundException"):
         one.describe_table(**table)
+
+
+@pytest.mark.skipif("TOFU_PREFIX" not in os.environ, reason="the provider has 1.3 GB")
+def test_the_provider_of_terraform(cluster, db, tmp_path):
+    """Makes a prefix: `micromamba create -p DIR -c conda-forge opentofu terraform-provider-aws`."""
+    prefix = Path(os.environ["TOFU_PREFIX"])
+    # The package names its folder after the provider's source, which nothing is fetched from.
+    source = next((prefix / "plugins").glob("*/hashicorp/aws")).relative_to(prefix / "plugins")
+    needs = f'terraform {{\nrequired_providers {{\naws = {{source = "{source}"}}\n}}\n}}\n'
+    (tmp_path / "main.tf").write_text(needs + Path(__file__).with_name("main.tf").read_text())
+
+    def tofu(*words, changed=False):
+        variables = {"TF_VAR_endpoint": cluster.endpoints[0], "TF_VAR_changed": json.dumps(changed)}
+        command = [prefix / "bin/tofu", *words, "-no-color"]
+        subprocess.run(command, cwd=tmp_path, env=os.environ | variables, check=True)
+
+    tofu("init", f"-plugin-dir={prefix / 'plugins'}")
+    for changed, name in [(False, "by_shop"), (True, "by_state")]:
+        tofu("apply", "-auto-approve", changed=changed)
+        # It ends with 2 if the table is not as it was asked for.
+        tofu("plan", "-detailed-exitcode", changed=changed)
+        (made,) = db.describe_table(TableName="provided")["Table"]["GlobalSecondaryIndexes"]
+        assert made["IndexName"] == name
+    assert len(pages(db.scan, TableName="provided", IndexName="by_state")) == 1
+    tofu("destroy", "-auto-approve", changed=True)
+    assert "provided" not in db.list_tables()["TableNames"]

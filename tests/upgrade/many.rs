@@ -53,6 +53,11 @@ fn lists_and_batches_wait_for_the_last_member_of_0_1() {
             let refused = reply.refused(503, "not_ready");
             assert!(refused.contains(too_old), "{too_old:?} is not in {refused}");
         }
+        // They would store a PUT as it comes.
+        let texts = json!({"reconciler": "text"}).to_string();
+        let texts = cluster.at(index).put("/v1/tables/texts", texts);
+        let refused = texts.refused(409, "nodes_too_old");
+        assert!(refused.contains("a data type that is edited"), "{refused}");
     }
     replace(&cluster, 2, &now);
     eventually("every node knows that all are upgraded", || {

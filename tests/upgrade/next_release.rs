@@ -115,6 +115,7 @@ fn upgrade_and_use(before: &Release, next: &Release) {
 }
 
 #[test]
+#[ignore = "it compiles kinfold once more; CI runs it when formats change"]
 fn the_next_release_can_follow_this_one() {
     let next = Release::next();
     there_and_back(&Release::under_test(), &next);
@@ -122,6 +123,7 @@ fn the_next_release_can_follow_this_one() {
 }
 
 #[test]
+#[ignore = "it compiles kinfold once more; CI runs it when formats change"]
 fn the_next_release_can_follow_0_1() {
     let Some(first) = Release::first("next_release::the_next_release_can_follow_0_1") else {
         return;

@@ -22,7 +22,7 @@ fn root() -> PathBuf {
 /// The bindings of one world, as Rust.
 fn generate(world: &str, export_macro: &str) -> String {
     // What a world does not use may not be named.
-    let uses_types = world != "strict-exporter";
+    let uses_types = !["strict-exporter", "meaning-exporter"].contains(&world);
     let mut resolve = Resolve::default();
     let (package, _) = resolve.push_path(root().join("wit")).expect("a WIT");
     let world = resolve
@@ -68,6 +68,8 @@ fn the_bindings_are_those_of_the_contract() {
         ("data-type-reconciler", "data_type.rs", "export_data_type"),
         ("once-exporter", "once.rs", "export_once"),
         ("strict-exporter", "strict.rs", "export_strict"),
+        ("editing-exporter", "editing.rs", "export_editing"),
+        ("meaning-exporter", "meaning.rs", "export_meaning"),
     ] {
         let path = root().join("reconcilers/sdk/src/bindings").join(file);
         let wanted = generate(world, export_macro);

@@ -143,6 +143,10 @@ impl Subject for Counted<'_> {
         view
     }
 
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        self.subject.calls_equal(one, other)
+    }
+
     fn usage(&self) -> Option<Usage> {
         self.subject.usage()
     }
@@ -304,9 +308,19 @@ impl Search<'_> {
         }
         if source.kind.takes_operations() {
             self.watch_growth(&source);
+        } else if self.calls_all_equal(&source.pool) {
+            let reason = "the module calls all its samples equal, so any fold would pass";
+            let reason = reason.to_owned();
+            return Verdict::Unchecked { reason };
         }
         self.tell_refused();
         Verdict::NoCounterexample { cases: decided }
+    }
+
+    /// Whether the subject sees no difference in meaning between values that differ in their bytes.
+    fn calls_all_equal(&self, values: &[Vec<u8>]) -> bool {
+        let mut others = values.iter().filter(|it| **it != values[0]).peekable();
+        others.peek().is_some() && others.all(|it| self.subject.calls_equal(&values[0], it))
     }
 
     fn violated(&self, case: Case, finding: Finding, seed: u64) -> Verdict {

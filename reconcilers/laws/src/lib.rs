@@ -17,6 +17,9 @@
 //! to be *deterministic*, and *operable*: every state that operations made renders, and takes or
 //! refuses each operation, without a panic and within the limits.
 //!
+//! "The same" means the same bytes, unless a module says which values are
+//! [equal in meaning](Subject::calls_equal). Law 1 always means bytes.
+//!
 //! A fold **stands for its inputs**, see [`stand_in`].
 //!
 //! - [`Subject`]: what is checked: a module in a sandbox, or plain Rust;

@@ -10,7 +10,8 @@ use crate::case::{Deed, History, REPLICAS, Values, dot, plain_item, usual_type};
 use crate::finding::{Finding, Law, Side};
 use crate::probe::{Came, Found, probe};
 use crate::subject::{
-    Answer, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, stand_in,
+    Answer, Event, Failure, Item, Kind, Outcome, Sibling, Subject, View, is_same, is_same_answer,
+    stand_in,
 };
 
 struct Player<'a> {
@@ -304,7 +305,9 @@ impl Player<'_> {
         let mut inputs = [before, after];
         inputs.sort_by(|one, other| one.dot.cmp(&other.dot));
         let both = self.fold(&inputs);
-        if both == whole || matches!(both, Err(Failure::Unavailable(_))) {
+        if is_same_answer(self.subject, &both, &whole)
+            || matches!(both, Err(Failure::Unavailable(_)))
+        {
             return Ok(());
         }
         let left = side(
@@ -347,7 +350,7 @@ impl Player<'_> {
             return Ok(());
         };
         for (other, state) in others {
-            if state.value != first.value {
+            if !is_same(self.subject, state.value.as_deref(), first.value.as_deref()) {
                 let end = |who: &str, state: &Sibling| {
                     let value = state.value.clone();
                     side(

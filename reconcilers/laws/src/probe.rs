@@ -6,7 +6,7 @@
 
 use crate::case::{Values, plain_item};
 use crate::finding::{Finding, Law, Side, Within, listed, name};
-use crate::subject::{Answer, Failure, Item, Outcome, Sibling, Subject, stand_in};
+use crate::subject::{Answer, Failure, Item, Outcome, Sibling, Subject, is_same_answer, stand_in};
 
 pub(crate) type Found = Box<Finding>;
 
@@ -26,7 +26,7 @@ pub(crate) enum Came {
 
 /// Whether two answers are the same, as far as can be said: refusals are in the
 /// module's own words, and a limit proves nothing of large values.
-fn agree(left: &Answer, right: &Answer, is_large: bool) -> bool {
+fn agree(subject: &dyn Subject, left: &Answer, right: &Answer, is_large: bool) -> bool {
     let proves_nothing = |answer: &Answer| match answer {
         Err(Failure::Unavailable(_)) => true,
         Err(Failure::Limit(..)) => is_large,
@@ -35,7 +35,7 @@ fn agree(left: &Answer, right: &Answer, is_large: bool) -> bool {
     match (left, right) {
         _ if proves_nothing(left) || proves_nothing(right) => true,
         (Err(_), Err(_)) => true,
-        _ => left == right,
+        _ => is_same_answer(subject, left, right),
     }
 }
 
@@ -399,7 +399,7 @@ impl Probe<'_> {
     /// Whether these fold to the same as the whole did.
     fn same(&self, law: Law, whole: &Answer, parts: &[&Part], words: &str) -> Result<(), Found> {
         let answer = self.fold(parts);
-        if agree(whole, &answer, self.is_large) {
+        if agree(self.subject, whole, &answer, self.is_large) {
             return Ok(());
         }
         let hard =

@@ -154,6 +154,12 @@ pub trait Subject {
         Err(Failure::Refused("this takes no operations".to_owned()))
     }
 
+    /// Whether it says that two values, whose bytes differ, mean the same.
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        let _unused = (one, other);
+        false
+    }
+
     /// What the calls have used so far; none when nothing is metered.
     fn usage(&self) -> Option<Usage> {
         None
@@ -162,6 +168,28 @@ pub trait Subject {
     /// Whether the check has used all that it may.
     fn is_spent(&self) -> bool {
         false
+    }
+}
+
+/// Whether two values are the same for the laws: in their bytes, or in their meaning. The subject has to
+/// say that both ways, and to show clients the same of two such states.
+pub(crate) fn is_same(subject: &dyn Subject, one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
+    let means_the_same = |(one, other)| {
+        let looks_alike = || subject.render(one) == subject.render(other);
+        subject.calls_equal(one, other)
+            && subject.calls_equal(other, one)
+            && (!subject.kind().takes_operations() || looks_alike())
+    };
+    one == other || one.zip(other).is_some_and(means_the_same)
+}
+
+/// The same of what two folds gave.
+pub(crate) fn is_same_answer(subject: &dyn Subject, one: &Answer, other: &Answer) -> bool {
+    match (one, other) {
+        (Ok(Outcome::Merged(one)), Ok(Outcome::Merged(other))) => {
+            is_same(subject, Some(one), Some(other))
+        }
+        _ => one == other,
     }
 }
 

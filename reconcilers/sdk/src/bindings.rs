@@ -4,6 +4,10 @@
 #[rustfmt::skip]
 pub mod data_type;
 #[rustfmt::skip]
+pub mod editing;
+#[rustfmt::skip]
+pub mod meaning;
+#[rustfmt::skip]
 pub mod once;
 #[rustfmt::skip]
 pub mod reconciler;

@@ -105,6 +105,55 @@ macro_rules! export_strict {
     };
 }
 
+/// Adds to a module of [`export_data_type!`](crate::export_data_type) that clients
+/// [edit](crate::Editable) its type.
+#[macro_export]
+macro_rules! export_editing {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn is_editable<M: $crate::Editable>() {}
+            is_editable::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::editing::export_editing!(
+                Exported with_types_in $crate::bindings::editing
+            );
+        };
+    };
+}
+
+/// Adds to a module which of its values are [equal in meaning](crate::Meaning).
+#[macro_export]
+macro_rules! export_meaning {
+    ($merge:ty) => {
+        #[allow(dead_code)]
+        const _: () = {
+            struct Exported;
+
+            impl $crate::Package for Exported {
+                type Merge = $merge;
+                const VERSION: &'static str = env!("CARGO_PKG_VERSION");
+            }
+
+            const fn has_a_meaning<M: $crate::Meaning>() {}
+            has_a_meaning::<$merge>();
+
+            #[cfg(target_arch = "wasm32")]
+            $crate::bindings::meaning::export_meaning!(
+                Exported with_types_in $crate::bindings::meaning
+            );
+        };
+    };
+}
+
 /// Makes this crate a module of a [`JsonStrictType`](crate::JsonStrictType): one for strict tables
 /// only.
 #[macro_export]
@@ -247,6 +296,46 @@ mod strict {
             #[cfg(feature = "words")]
             crate::words::listen_to_panics();
             P::Merge::check(&operation)
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod editing {
+    use super::Package;
+    use crate::bindings::editing::exports::kinfold::reconciler::editing;
+    use crate::{Change, Dot, Editable, Event, Item, Span};
+
+    impl<P: Package<Merge: Editable>> editing::Guest for P {
+        fn edit(
+            item: Item,
+            state: Option<Vec<u8>>,
+            change: editing::Change,
+            dot: Dot,
+            written_at: u64,
+        ) -> Result<Vec<u8>, String> {
+            #[cfg(feature = "words")]
+            crate::words::listen_to_panics();
+            let span = |editing::Span { actor, first, last }| Span { actor, first, last };
+            let change = Change {
+                body: change.body,
+                is_whole: change.is_whole,
+                unseen: change.unseen.into_iter().map(span).collect(),
+            };
+            P::Merge::edit(&item, state.as_deref(), &change, &Event { dot, written_at })
+        }
+    }
+}
+
+#[cfg(target_arch = "wasm32")]
+mod meaning {
+    use super::Package;
+    use crate::Meaning;
+    use crate::bindings::meaning::exports::kinfold::reconciler::meaning;
+
+    impl<P: Package<Merge: Meaning>> meaning::Guest for P {
+        fn equal(one: Vec<u8>, other: Vec<u8>) -> bool {
+            P::Merge::equal(&one, &other)
         }
     }
 }

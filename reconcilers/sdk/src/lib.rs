@@ -13,6 +13,8 @@
 //! | [`Reconciler`] | values are bytes, or the merge wants times and dots |
 //! | [`DataType`] | as above, with a state of bytes ([`varint`] is a codec for it) |
 //!
+//! Besides, a module may be [`Editable`], and say what its values' [`Meaning`] is.
+//!
 //! For a [`DataType`] whose removals hold, [`causal`] is the state, [`operation`]
 //! reads what clients send, and [`json::text`] makes equal JSON values equal texts.
 //!
@@ -256,6 +258,45 @@ pub trait Strict: DataType {
         let event = Event { dot, written_at: 0 };
         Self::apply(&item, None, operation, &event).map(drop)
     }
+}
+
+/// Writes of one actor, from the first counter to the last.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Span {
+    pub actor: Vec<u8>,
+    pub first: u64,
+    pub last: u64,
+}
+
+/// What a client did to a version that it had read.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Change {
+    pub body: Vec<u8>,
+    /// Whether `body` is a changed copy of the view. Otherwise it is an operation.
+    pub is_whole: bool,
+    /// The writes of the item that the client had not seen, ascending.
+    pub unseen: Vec<Span>,
+}
+
+/// A [`DataType`] that clients edit: it takes a PUT of a changed view, and operations that are about
+/// the version which their context names. Name the type in [`export_editing!`], too.
+pub trait Editable: DataType {
+    /// As [`DataType::apply`], which gets the operations that come without a context. The state has all
+    /// that the client had seen.
+    fn edit(
+        item: &Item,
+        state: Option<&[u8]>,
+        change: &Change,
+        event: &Event,
+    ) -> Result<Vec<u8>, String>;
+}
+
+/// For a [`Reconciler`] or [`DataType`] whose folds are equal in meaning and not in bytes. Name the type
+/// in [`export_meaning!`], too, and test it with [`testing::check_by_meaning`]
+/// ([`testing::check_data_type_by_meaning`]).
+pub trait Meaning {
+    /// Whether two values, or two states, mean the same. Bytes that cannot be read equal nothing.
+    fn equal(one: &[u8], other: &[u8]) -> bool;
 }
 
 /// Folds the values that are there with `join`, after reading each with `read`.

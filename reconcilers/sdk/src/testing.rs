@@ -27,7 +27,7 @@ pub use kinfold_laws::Report;
 use kinfold_laws::{self as laws, Kind, Samples, Settings, Subject, Verdict};
 
 use crate::strict::Only;
-use crate::{DataType, Dot, Event, Item, JsonStrictType, Outcome, Reconciler, Sibling};
+use crate::{DataType, Dot, Event, Item, JsonStrictType, Meaning, Outcome, Reconciler, Sibling};
 
 pub use replica::{Replica, join, meet, view};
 pub use subject::Fold;
@@ -61,19 +61,37 @@ pub fn check_strict_type<S: JsonStrictType>() {
     conclude(&report_strict_type::<S>(seed(), cases()));
 }
 
+/// As [`check`], where folds have to be equal in their [`Meaning`].
+#[track_caller]
+pub fn check_by_meaning<M: Reconciler + Meaning>() {
+    let subject = Merge::<M>(Some(M::equal), PhantomData);
+    conclude(&search(&subject, seed(), cases()));
+}
+
+/// The same of a data type. States that are equal have to have the same view.
+#[track_caller]
+pub fn check_data_type_by_meaning<D: DataType + Meaning>() {
+    let subject = Type::<D>(Kind::DataType, Some(D::equal), PhantomData);
+    conclude(&search(&subject, seed(), cases()));
+}
+
 /// The law check itself, for tests that look at what it says.
 pub fn report<M: Reconciler>(seed: u64, cases: u64) -> Report {
-    search(&Merge::<M>(PhantomData), seed, cases)
+    search(&Merge::<M>(None, PhantomData), seed, cases)
 }
 
 /// As [`report`], of a data type.
 pub fn report_data_type<D: DataType>(seed: u64, cases: u64) -> Report {
-    search(&Type::<D>(Kind::DataType, PhantomData), seed, cases)
+    search(&Type::<D>(Kind::DataType, None, PhantomData), seed, cases)
 }
 
 /// As [`report`], of a data type for strict tables.
 pub fn report_strict_type<S: JsonStrictType>(seed: u64, cases: u64) -> Report {
-    search(&Type::<Only<S>>(Kind::Strict, PhantomData), seed, cases)
+    search(
+        &Type::<Only<S>>(Kind::Strict, None, PhantomData),
+        seed,
+        cases,
+    )
 }
 
 /// Laws 1 to 5 on these very siblings (at least one): what is broken, or nothing.

@@ -90,6 +90,13 @@ impl<'a> Answer<'a> {
                 item.put_siblings(key, set, reason.as_deref());
                 300
             }
+            Response::Written { context } if one.table.is_edited() => {
+                match crate::items::edits::token_after(key, context) {
+                    Ok(token) => item.context = Some(token),
+                    Err(problem) => return Self::problem(one, problem),
+                }
+                204
+            }
             Response::Written { context } => {
                 item.context = Some(token::of_write(key, context));
                 204

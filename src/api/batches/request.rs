@@ -20,6 +20,7 @@ use super::super::strict::condition::Wish;
 use super::super::unknown::no_such_table;
 use super::super::{expires, in_json, once, path, taking, token};
 use super::MAX_REQUESTS;
+use crate::items::edits;
 use crate::node::Node;
 use crate::protocol::access::{Action, Scope};
 use crate::protocol::catalog::Table;
@@ -514,13 +515,11 @@ impl Fields<'_> {
             Verb::Put => {
                 let (value, content_type) = self.put_value(table)?;
                 let once = once(&[b"PUT", content_type.as_bytes(), &value]);
-                let ask = Ask::Put {
-                    client: context.unwrap_or_default(),
-                    value,
-                    content_type: content_type.into(),
-                    representation: false,
-                };
-                (ask, once)
+                let put = (value, content_type.into());
+                (
+                    edits::put(table, put, context.unwrap_or_default(), false),
+                    once,
+                )
             }
             Verb::Operation => {
                 let operation = self.operation(table)?;

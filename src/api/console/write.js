@@ -16,6 +16,8 @@ const EXAMPLES = /** @type {{ [name: string]: string }} */ ({
   'pn-counter': '{"add": 1}',
   'or-set': '{"add": "red"}',
   'lww-map': '{"set": {"name": "Ada"}}',
+  text: '{"at": 0, "insert": "Hello"}',
+  list: '{"insert": "milk"}',
 });
 
 /** A name that no other write has. */

@@ -60,7 +60,8 @@ impl Endpoint {
     "tags": ["items"], "operationId": "putItem", "summary": "Write an item",
     "description": [
       "Supersedes what Kinfold-Context covers; without one it supersedes nothing. In strict",
-      "tables it replaces whatever is there, if the conditions hold."
+      "tables it replaces whatever is there, if the conditions hold. In a table of `text` or",
+      "`list` it makes the changes that lead from the version of Kinfold-Context to this value."
     ],
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "expires", "Kinfold-Context", "If-Match",
@@ -97,7 +98,7 @@ impl Endpoint {
       "400": "BadRequest", "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`operations_only`: the table's reconciler is a data type",
       "408": "`request_timeout`",
-      "409": "`too_many_siblings`; in strict tables `outcome_forgotten`",
+      "409": "`too_many_siblings`, `stored_before`; in strict tables `outcome_forgotten`",
       "412": "Unmet", "413": "`too_large`",
       "415": "`unsupported_media_type`",
       "422": "`idempotency_key_reused`, `value_refused` in a table with `check_values`",
@@ -264,7 +265,7 @@ impl Endpoint {
     "summary": "Apply an operation to a data type",
     "parameters": [
       "r", "w", "quorum", "timeout_ms", "expires", "Idempotency-Key", "If-Match", "If-None-Match",
-      "Kinfold-Attempt", "Kinfold-Sent"
+      "Kinfold-Attempt", "Kinfold-Sent", "Kinfold-Context", "Prefer"
     ],
     "requestBody": {
       "required": true,
@@ -282,10 +283,15 @@ impl Endpoint {
         ],
         "content": {"application/json": {}, "*/*": {"type": "string", "format": "binary"}}
       },
+      "204": {
+        "description": "Done, for a client that may not read, or prefers return=minimal.",
+        "headers": ["Kinfold-Context"]
+      },
       "400": "`bad_operation` with the module's reason, `bad_request`, `invalid_quorum`",
       "401": "Unauthenticated", "403": "Forbidden", "404": "NotFound",
       "405": "`method_not_allowed`: the table's reconciler is no data type",
-      "409": "in strict tables `operation_refused`, `outcome_forgotten`", "412": "Unmet",
+      "409": "`stored_before`; in strict tables `operation_refused`, `outcome_forgotten`",
+      "412": "Unmet",
       "413": "`too_large`", "422": "`idempotency_key_reused`", "429": "Throttled",
       "500": "`reconcile_failed`", "503": "Unavailable", "504": "MaybeStored",
       "507": "`storage_full`"

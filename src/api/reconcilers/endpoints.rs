@@ -141,6 +141,9 @@ impl Endpoint {
         "strict_only": {
           "type": "boolean", "description": "Whether it is for strict tables only."
         },
+        "editable": {
+          "type": "boolean", "description": "Whether it takes a PUT of a changed view."
+        },
         "eager": {"type": "boolean"}, "summary": {"type": "string"},
         "version": {"type": "string"}, "built_in": {"type": "boolean"},
         "laws": {"$ref": "Laws"}, "folds": {"type": "integer"}, "failures": {"type": "integer"},
@@ -167,7 +170,7 @@ impl Endpoint {
       "properties": {
         "digest": {"$ref": "Digest"}, "size_bytes": {"type": "integer"},
         "kind": {"enum": ["reconciler", "data-type"]}, "strict_only": {"type": "boolean"},
-        "eager": {"type": "boolean"},
+        "editable": {"type": "boolean"}, "eager": {"type": "boolean"},
         "summary": {"type": "string"}, "version": {"type": "string"},
         "built_in": {"type": "boolean"}, "laws": {"$ref": "Laws"}, "folds": {"type": "integer"},
         "failures": {"type": "integer"}, "health": {"$ref": "Health"},

@@ -226,6 +226,8 @@ fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
     let mut rows = rows.filter(move |row| !row.as_ref().is_ok_and(is_empty));
     let why = |error: csv::Error| format!("{error}; save the file as UTF-8");
     let names = rows.next().transpose().map_err(why)?.unwrap_or_default();
+    // A file with a space after each separator of its first line has them in the other lines, too.
+    let is_spaced = names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(' '));
     let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
     if let Some(twice) =
         (0..names.len()).find(|it| !names[*it].is_empty() && names[..*it].contains(&names[*it]))
@@ -236,7 +238,10 @@ fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
         ));
     }
     let item = move |row: csv::StringRecord| {
-        let cells = row.iter().enumerate().filter(|(_, cell)| !cell.is_empty());
+        let cells = row
+            .iter()
+            .map(|cell| cell.strip_prefix(' ').filter(|_| is_spaced).unwrap_or(cell));
+        let cells = cells.enumerate().filter(|(_, cell)| !cell.is_empty());
         let cells =
             cells.map(
                 |(place, cell)| match names.get(place).filter(|name| !name.is_empty()) {

@@ -185,7 +185,7 @@ fn suggestion(name: &str) -> String {
 fn consistency(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::StrictType => " --consistency strict",
-        ModuleKind::DataType | ModuleKind::Reconciler => "",
+        ModuleKind::DataType | ModuleKind::EditedType | ModuleKind::Reconciler => "",
     }
 }
 
@@ -198,7 +198,7 @@ fn files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
             "kinfold op things one '{\"deposit\":10}'\n\
              kinfold op things one '{\"withdraw\":11}'",
         ),
-        ModuleKind::DataType => (
+        ModuleKind::DataType | ModuleKind::EditedType => (
             include_str!("template/data_type.rs"),
             "a data type, whose clients send operations",
             "kinfold op things one '{\"vote\":\"fig\"}'",

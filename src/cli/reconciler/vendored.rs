@@ -38,6 +38,8 @@ pub const CRATES: &[VendoredFile] = files! {
     "sdk":
         "src/bindings.rs"
         "src/bindings/data_type.rs"
+        "src/bindings/editing.rs"
+        "src/bindings/meaning.rs"
         "src/bindings/once.rs"
         "src/bindings/reconciler.rs"
         "src/bindings/strict.rs"

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use super::history::Deed;
 use super::{Catalog, Digest, MAX_RECONCILERS, MAX_TABLES, ModuleInfo, TableDefinition};
-use super::{Lawfulness, MAX_MODULE_VERSIONS, ModuleKind, SINCE_STRICT_TYPES};
+use super::{Lawfulness, MAX_MODULE_VERSIONS, SINCE_STRICT_TYPES};
 use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
 use crate::access::{Key, KeyId};
 use crate::format::release;
@@ -176,14 +176,10 @@ impl CatalogChange {
             }
             CatalogChange::SetKey { .. } => Some(("what keys need".into(), keys::SINCE)),
             CatalogChange::SetReconciler { module, .. }
-            | CatalogChange::AddModule { module, .. }
-                if module.kind == ModuleKind::StrictType =>
-            {
-                Some(("a module for strict tables".into(), SINCE_STRICT_TYPES))
+            | CatalogChange::AddModule { module, .. } => {
+                Some((module.kind.novelty()?.into(), SINCE_STRICT_TYPES))
             }
             CatalogChange::DeleteTable { .. }
-            | CatalogChange::SetReconciler { .. }
-            | CatalogChange::AddModule { .. }
             | CatalogChange::RollBack { .. }
             | CatalogChange::DeleteReconciler { .. }
             | CatalogChange::RevokeKeys { .. } => None,

@@ -5,9 +5,9 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Digest, Register, TableDefinition};
+use super::{Catalog, Digest, Register, Table, TableDefinition};
 
-/// The format version since which modules can be for strict tables only.
+/// The format version since which modules can be for strict tables only, or be edited.
 pub const SINCE_STRICT_TYPES: u32 = 5;
 
 /// The kind of a module, as the module itself says; see `wit/reconciler.wit`.
@@ -20,6 +20,9 @@ pub enum ModuleKind {
     /// Takes operations in strict tables only: its states do not merge. It came with format version
     /// 5, see [`ReconcilerDefinition::as_known_to`].
     StrictType,
+    /// A data type that also takes changed copies of its view, and is told what their clients had seen. It
+    /// came with format version 5, too.
+    EditedType,
 }
 
 impl ModuleKind {
@@ -28,11 +31,20 @@ impl ModuleKind {
         self != ModuleKind::Reconciler
     }
 
+    /// What a module of this kind is called where nodes are too old for it; none if all releases know it.
+    pub(crate) fn novelty(self) -> Option<&'static str> {
+        match self {
+            ModuleKind::Reconciler | ModuleKind::DataType => None,
+            ModuleKind::StrictType => Some("a module for strict tables"),
+            ModuleKind::EditedType => Some("a data type that is edited"),
+        }
+    }
+
     /// The kind in words.
     pub fn in_words(self) -> &'static str {
         match self {
             ModuleKind::Reconciler => "reconciler",
-            ModuleKind::DataType => "data type",
+            ModuleKind::DataType | ModuleKind::EditedType => "data type",
             ModuleKind::StrictType => "data type for strict tables",
         }
     }
@@ -120,9 +132,8 @@ impl ReconcilerDefinition {
     /// without strict tables are not told of modules for these: while such releases take part, there
     /// are only built-in ones, which each node knows by itself.
     pub fn as_known_to(&self, version: u32) -> Option<Cow<'_, Self>> {
-        let is_known = |module: &ModuleInfo| {
-            module.kind != ModuleKind::StrictType || version >= SINCE_STRICT_TYPES
-        };
+        let is_known =
+            |module: &ModuleInfo| module.kind.novelty().is_none() || version >= SINCE_STRICT_TYPES;
         if self.modules.iter().all(is_known) {
             return Some(Cow::Borrowed(self));
         }
@@ -130,6 +141,29 @@ impl ReconcilerDefinition {
         known.modules.retain(is_known);
         known.module(self.current)?;
         Some(Cow::Owned(known))
+    }
+}
+
+impl Catalog {
+    /// The same as [`ModuleKind::novelty`] of the reconciler that a table names.
+    pub(crate) fn novelty_of(&self, table: &TableDefinition) -> Option<&'static str> {
+        let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
+        let mut modules = reconciler.value.as_ref()?.modules.iter();
+        modules.find_map(|module| module.kind.novelty())
+    }
+
+    /// Notes the format version that a table needs.
+    pub(super) fn raise_for(&mut self, table: &TableDefinition) {
+        let of_module = self.novelty_of(table).map_or(0, |_| SINCE_STRICT_TYPES);
+        self.raise(table.since().max(of_module));
+    }
+}
+
+impl Table {
+    /// Whether clients may also write changed copies. In a strict table nobody has an earlier version.
+    pub fn is_edited(&self) -> bool {
+        let kind = self.module.as_ref().map(|module| module.kind);
+        kind == Some(ModuleKind::EditedType) && !self.definition.is_strict()
     }
 }
 

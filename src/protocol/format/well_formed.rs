@@ -14,6 +14,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::Forward { item, .. } => match &item.ask {
             Ask::Put { client, .. } => client.is_well_formed(),
             Ask::Delete { client } => client.as_ref().is_none_or(|c| c.is_well_formed()),
+            Ask::Edit(edit) => edit.client.is_well_formed(),
             Ask::Restore { set } => set.is_well_formed(),
             Ask::Get { .. } | Ask::Operate { .. } | Ask::Explain => true,
         },

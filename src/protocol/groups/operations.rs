@@ -37,6 +37,7 @@ pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
         key: run.key,
         siblings: state.into_iter().collect(),
         operation: Some(Operation {
+            basis: None,
             body: run.operation,
             dot: dot(counter),
             written_at_us,

@@ -97,9 +97,12 @@ impl Items {
             .collect();
         // All attempts of one operation go to one node, where the second waits for the first. This
         // is not needed if the module recognises operations by name.
-        let is_operation = matches!(slot.item.ask, Ask::Operate { .. });
-        let meets =
-            is_operation && slot.item.once.is_some() && !io.cluster.counts_once(&slot.table);
+        let meets = slot.item.once.is_some()
+            && match slot.item.ask {
+                Ask::Operate { .. } => !io.cluster.counts_once(&slot.table),
+                Ask::Edit(_) => true,
+                _ => false,
+            };
         let is_mine = match reachable.first() {
             Some(first) if meets && slot.forwarded_to.is_empty() => *first == io.me,
             _ => reachable.contains(&io.me),

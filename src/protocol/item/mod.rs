@@ -33,7 +33,7 @@ use self::recall::Absence;
 use self::timers::{Line, Timers};
 use super::catalog::Table;
 use super::dot::Dot;
-use super::effect::{RequestId, StoreError, View};
+use super::effect::{RequestId, StoreError};
 use super::expiry::Expiry;
 use super::get::Get;
 use super::id::{ItemKey, NodeId, Partition};
@@ -125,7 +125,7 @@ enum Stage {
     /// repeats, or what a backup holds of the item.
     Remembering { set: SiblingSet },
     /// The store swaps in the row that the operation made.
-    SwappingOperation { row: Row, view: View },
+    SwappingOperation { row: Row, response: Response },
 }
 
 /// One request in hand.
@@ -333,7 +333,7 @@ impl Items {
                     self.start_write(io, id);
                 }
             }
-            Ask::Operate { .. } => {
+            Ask::Operate { .. } | Ask::Edit(_) => {
                 if self.coordinates(io, id) {
                     self.start_operation(io, id);
                 }

@@ -8,10 +8,11 @@
 use std::sync::Arc;
 
 use super::super::dot::Dot;
+use super::super::editing::Edit;
 use super::super::effect::{GuestReply, GuestRequest, Operation, StoreError, StoreRequest};
 use super::super::expiry::{Expiry, NEVER_US};
 use super::super::io::{Io, Job};
-use super::super::message::{Ask, Refusal};
+use super::super::message::{Ask, Refusal, Response};
 use super::super::once::{Once, Recall};
 use super::super::replica::{Row, plan_event, plan_operation};
 use super::super::sabotage::{Variant, broken};
@@ -54,23 +55,19 @@ impl Items {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
-        slot.counts_once = io.cluster.counts_once(&slot.table);
+        slot.counts_once = slot.edit().is_none() && io.cluster.counts_once(&slot.table);
         slot.working = false;
         let Stage::LoadingRow { read } = std::mem::replace(&mut slot.stage, Stage::Open) else {
             return;
         };
         let Some(module) = slot.table.module.clone() else {
-            let name = slot
-                .table
-                .definition
-                .reconciler
-                .as_deref()
-                .unwrap_or("none")
-                .to_owned();
+            let definition = &slot.table.definition;
+            let name = definition.reconciler.as_deref().unwrap_or("none");
             let refusal = Refusal::NotReady(format!("its reconciler {name} is not here yet"));
             return self.refuse(io, id, refusal);
         };
-        let Ask::Operate { operation } = &slot.item.ask else {
+        let (Ask::Operate { operation: body } | Ask::Edit(Edit { body, .. })) = &slot.item.ask
+        else {
             return;
         };
         let mut joined = base.clone();
@@ -82,6 +79,14 @@ impl Items {
         if recall == Some(Recall::Done) {
             return self.show_again(io, id, joined.set);
         }
+        let max_actors = slot.table.definition.max_actors as usize;
+        let basis = slot
+            .edit()
+            .map(|it| it.basis(joined.set.context(), max_actors));
+        let basis = match basis.transpose() {
+            Ok(basis) => basis,
+            Err(refusal) => return self.refuse(io, id, refusal),
+        };
         let expires = slot.operation_expiry(io, &joined.set);
         if joined.set.has_ended(io.shared_us()) {
             // The item has expired, so the operation begins with an empty one.
@@ -91,7 +96,8 @@ impl Items {
         let is_named = slot.counts_once && !broken(Variant::OperationsUnnamed);
         let request = GuestRequest {
             operation: Some(Operation {
-                body: operation.clone(),
+                body: body.clone(),
+                basis,
                 dot,
                 written_at_us,
                 name: slot.item.once.filter(|_| is_named).map(Once::name),
@@ -117,7 +123,13 @@ impl Items {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
-        slot.sent_again = true;
+        match slot.edit().filter(|edit| edit.is_brief).zip(slot.item.once) {
+            Some((edit, once)) => {
+                let context = edit.context_after_repeat(once, set.context());
+                slot.result = Some(Response::Written { context });
+            }
+            None => slot.sent_again = true,
+        }
         slot.get = None;
         remember(io, id, slot, set);
     }
@@ -168,10 +180,16 @@ impl Items {
             once = None;
         }
         let row = plan_operation(planned, event, state, expires, once, max_actors);
+        let response = match slot.edit().filter(|edit| edit.is_brief) {
+            Some(edit) => Response::Written {
+                context: edit.context_after(event),
+            },
+            None => slot.view_response(&row.set, view),
+        };
         if self.plan_operation_put(io, id) {
             let stage = Stage::SwappingOperation {
                 row: row.clone(),
-                view,
+                response,
             };
             self.swap(io, id, base, row, stage);
         }
@@ -179,6 +197,13 @@ impl Items {
 }
 
 impl Slot {
+    fn edit(&self) -> Option<&Edit> {
+        match &self.item.ask {
+            Ask::Edit(edit) => Some(edit),
+            _ => None,
+        }
+    }
+
     /// When the item ends after an operation on these siblings: as the request says, otherwise as
     /// the table's settings say, otherwise when it would have ended without the operation.
     fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {

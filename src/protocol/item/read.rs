@@ -247,8 +247,8 @@ impl Items {
             }
             // A restore reads nothing.
             Ask::Restore { .. } => {}
-            Ask::Operate { .. } if slot.sent_again => self.show(io, id, set, hash),
-            Ask::Operate { .. } => self.load_row(io, id, set),
+            Ask::Operate { .. } | Ask::Edit(_) if slot.sent_again => self.show(io, id, set, hash),
+            Ask::Operate { .. } | Ask::Edit(_) => self.load_row(io, id, set),
         }
     }
 }

@@ -75,7 +75,7 @@ impl Items {
         };
         slot.stage = Stage::Open;
         match slot.item.ask {
-            Ask::Operate { .. } => self.start_operation(io, id),
+            Ask::Operate { .. } | Ask::Edit(_) => self.start_operation(io, id),
             _ => self.start_write(io, id),
         }
     }

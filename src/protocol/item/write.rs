@@ -132,8 +132,8 @@ impl Items {
                 slot.result = Some(Response::Written { context });
                 self.replicate(io, id, row.set);
             }
-            (Outcome::Replaced, Stage::SwappingOperation { row, view }) => {
-                slot.result = Some(slot.view_response(&row.set, view));
+            (Outcome::Replaced, Stage::SwappingOperation { row, response }) => {
+                slot.result = Some(response);
                 self.replicate(io, id, row.set);
             }
             (Outcome::Conflict(row), stage) => {

@@ -212,6 +212,7 @@ fn another_digest_and_operations_are_judged_by_themselves() {
     assert_eq!(other, Admission::Run { probe: false });
     let mut operation = request("m", "0", &[1, 2]);
     operation.operation = Some(Operation {
+        basis: None,
         body: Bytes::from_static(b"{}"),
         dot: test_dot(9),
         written_at_us: 1,

@@ -6,6 +6,7 @@
 
 use wasmtime::component::{ComponentType, Lift, Lower};
 
+use crate::protocol::editing::Basis;
 use crate::protocol::effect::GuestSibling;
 
 /// The interface that every module exports.
@@ -20,6 +21,12 @@ pub const ONCE: &str = "kinfold:reconciler/once@1.0.0";
 
 /// The optional interface for strict tables.
 pub const STRICT: &str = "kinfold:reconciler/strict@1.0.0";
+
+/// The optional interface of a data type that is edited.
+pub const EDITING: &str = "kinfold:reconciler/editing@1.0.0";
+
+/// The optional interface that says which values are equal in meaning.
+pub const MEANING: &str = "kinfold:reconciler/meaning@1.0.0";
 
 /// The name of one write.
 #[derive(ComponentType, Lower, Clone, Copy)]
@@ -86,6 +93,40 @@ pub struct Attempt<'a> {
     pub name: u64,
 }
 
+/// Writes of one actor.
+#[derive(ComponentType, Lower, Clone)]
+#[component(record)]
+pub struct Span {
+    pub actor: Vec<u8>,
+    pub first: u64,
+    pub last: u64,
+}
+
+/// What a client did to a version that it had read.
+#[derive(ComponentType, Lower, Clone)]
+#[component(record)]
+pub struct Change<'a> {
+    pub body: &'a [u8],
+    #[component(name = "is-whole")]
+    pub is_whole: bool,
+    pub unseen: Vec<Span>,
+}
+
+impl<'a> Change<'a> {
+    pub fn of(body: &'a [u8], basis: &Basis) -> Self {
+        let unseen = basis.unseen.iter().map(|span| Span {
+            actor: span.actor.to_bytes().into(),
+            first: span.first,
+            last: span.last,
+        });
+        Change {
+            body,
+            is_whole: basis.is_whole,
+            unseen: unseen.collect(),
+        }
+    }
+}
+
 /// The result of a fold.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(variant)]
@@ -127,6 +168,9 @@ pub type GenerateParams = (u64, u32);
 pub type GenerateResult = (Vec<Vec<u8>>,);
 pub type ApplyParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], Event<'a>);
 pub type ApplyOnceParams<'a> = (Item<'a>, Option<&'a [u8]>, &'a [u8], Attempt<'a>);
+pub type EditParams<'a> = (Item<'a>, Option<&'a [u8]>, Change<'a>, Dot<'a>, u64);
+pub type EqualParams<'a> = (&'a [u8], &'a [u8]);
+pub type EqualResult = (bool,);
 pub type ApplyResult = (Result<Vec<u8>, String>,);
 pub type IsOnlyParams = ();
 pub type IsOnlyResult = (bool,);

@@ -23,12 +23,14 @@ const WIT: &str = include_str!("../wit/reconciler.wit");
 
 /// The interfaces of the contract: how the names of their exports begin, and their names within the
 /// WIT.
-const INTERFACES: [(&str, &str); 5] = [
+const INTERFACES: [(&str, &str); 7] = [
     (abi::RECONCILE, "reconcile"),
     (abi::SAMPLES, "samples"),
     (abi::DATA_TYPE, "data-type"),
     (abi::ONCE, "once"),
     (abi::STRICT, "strict"),
+    (abi::EDITING, "editing"),
+    (abi::MEANING, "meaning"),
 ];
 
 /// How the names of sections with types begin.

@@ -1,7 +1,7 @@
 //! Turns uploaded bytes into a module that can run.
 //!
-//! Promises: an accepted module exports `reconcile` as in `wit/reconciler.wit`, and each of
-//! `samples`, `data-type`, `once` and `strict` as there or not at all; it imports only names of types. A
+//! Promises: an accepted module exports `reconcile` as in `wit/reconciler.wit`, and each
+//! optional interface as there or not at all; it imports only names of types. A
 //! refusal names the import or export that is at fault.
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -45,6 +45,7 @@ pub(super) struct Exports {
     pub describe: ComponentExportIndex,
     pub fold: ComponentExportIndex,
     pub generate: Option<ComponentExportIndex>,
+    pub equal: Option<ComponentExportIndex>,
     pub data_type: Option<DataTypeExports>,
 }
 
@@ -54,6 +55,7 @@ pub(super) struct DataTypeExports {
     pub operations: ComponentExportIndex,
     /// Applies an operation that may be repeated.
     pub apply_once: Option<ComponentExportIndex>,
+    pub edit: Option<ComponentExportIndex>,
     pub strict: Option<StrictExports>,
 }
 
@@ -92,8 +94,9 @@ impl Loaded {
 
     /// Whether the module takes operations.
     pub fn kind(&self) -> ModuleKind {
-        match self.exports.data_type {
+        match &self.exports.data_type {
             Some(_) if self.is_for_strict => ModuleKind::StrictType,
+            Some(exports) if exports.edit.is_some() => ModuleKind::EditedType,
             Some(_) => ModuleKind::DataType,
             None => ModuleKind::Reconciler,
         }
@@ -177,31 +180,20 @@ pub(super) fn link(
     let mut exports = Exports {
         describe: interface.func::<abi::DescribeParams, abi::DescribeResult>("describe")?,
         fold: interface.func::<abi::FoldParams, abi::FoldResult>("fold")?,
-        generate: None,
+        generate: interface
+            .optional::<abi::GenerateParams, abi::GenerateResult>(abi::SAMPLES, "generate")?,
+        equal: interface.optional::<abi::EqualParams, abi::EqualResult>(abi::MEANING, "equal")?,
         data_type: None,
     };
-    let interface = Interface {
-        name: abi::SAMPLES,
-        ..interface
-    };
-    if interface.is_there() {
-        exports.generate =
-            Some(interface.func::<abi::GenerateParams, abi::GenerateResult>("generate")?);
-    }
     let interface = Interface {
         name: abi::DATA_TYPE,
         ..interface
     };
     if interface.is_there() {
-        let once = Interface {
-            name: abi::ONCE,
-            ..interface
-        };
-        let apply_once = once
-            .is_there()
-            .then(|| once.func::<abi::ApplyOnceParams, abi::ApplyResult>("apply-once"));
         exports.data_type = Some(DataTypeExports {
-            apply_once: apply_once.transpose()?,
+            apply_once: interface
+                .optional::<abi::ApplyOnceParams, abi::ApplyResult>(abi::ONCE, "apply-once")?,
+            edit: interface.optional::<abi::EditParams, abi::ApplyResult>(abi::EDITING, "edit")?,
             strict: strict(interface)?,
             apply: interface.func::<abi::ApplyParams, abi::ApplyResult>("apply")?,
             render: interface.func::<abi::RenderParams, abi::RenderResult>("render")?,
@@ -265,6 +257,23 @@ struct Interface<'a> {
 impl Interface<'_> {
     fn is_there(&self) -> bool {
         self.component.get_export_index(None, self.name).is_some()
+    }
+
+    /// The function of another interface, if the component exports that one.
+    fn optional<Params, Return>(
+        self,
+        name: &'static str,
+        function: &str,
+    ) -> Result<Option<ComponentExportIndex>, InvalidModule>
+    where
+        Params: ComponentNamedList + Lower,
+        Return: ComponentNamedList + Lift,
+    {
+        let other = Interface { name, ..self };
+        let found = other
+            .is_there()
+            .then(|| other.func::<Params, Return>(function));
+        found.transpose()
     }
 
     /// The index of a function, after a check of its type.

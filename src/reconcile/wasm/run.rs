@@ -409,8 +409,15 @@ impl Sandbox {
         };
         let (item, body, written_at) = (call.item(), &operation.body[..], operation.written_at_us);
         let max_bytes = call.max_output_bytes;
-        let (state,) = match (exports.apply_once, operation.name) {
-            (Some(index), Some(name)) => {
+        let (state,) = match (&operation.basis, exports.apply_once.zip(operation.name)) {
+            (Some(basis), _) => {
+                let takes_none = || Failure::Refused("this module takes no edits".to_owned());
+                let index = exports.edit.ok_or_else(takes_none)?;
+                let change = abi::Change::of(body, basis);
+                let params: abi::EditParams<'_> = (item, state, change, dot, written_at);
+                self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
+            }
+            (None, Some((index, name))) => {
                 let attempt = abi::Attempt {
                     dot,
                     written_at,
@@ -428,6 +435,12 @@ impl Sandbox {
         let state = state.map_err(|reason| Failure::Refused(one_line(&reason)))?;
         call.check_size(state.len())?;
         Ok(state.into())
+    }
+
+    /// Whether the module says that two values mean the same. One that fails to answer does not.
+    pub fn calls_equal(&self, loaded: &Loaded, one: &[u8], other: &[u8]) -> bool {
+        let ask = |index| self.call(loaded, index, (one, other), OUTPUT_OVERHEAD_BYTES);
+        matches!(loaded.exports.equal.map(ask), Some(Ok((true,))))
     }
 
     /// Renders a state for a client.

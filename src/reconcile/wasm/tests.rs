@@ -79,6 +79,7 @@ fn request(module: &[u8], siblings: Vec<GuestSibling>) -> GuestRequest {
 
 fn operation(body: &str, counter: u64) -> Operation {
     Operation {
+        basis: None,
         body: Bytes::copy_from_slice(body.as_bytes()),
         dot: sibling(None, 0, 1, counter).dot,
         written_at_us: counter,

@@ -397,7 +397,7 @@ fn is_own(
         return Ok(());
     };
     match sandbox.fold(loaded, call, std::slice::from_ref(sibling))? {
-        Outcome::Merged(folded) if folded == state[..] => Ok(()),
+        Outcome::Merged(it) if it == state[..] || sandbox.calls_equal(loaded, &it, state) => Ok(()),
         _ => Err(Failure::Refused(
             "another version left this state".to_owned(),
         )),
@@ -441,7 +441,11 @@ fn answer(
                 if let Some(state) = &state {
                     sandbox.render(loaded, state, request.max_output_bytes)?;
                 }
-                let fault = sandbox.fault_of(loaded, &operation.body)?;
+                // Only strict tables ask whose fault it is, and they have no edits.
+                let fault = match operation.basis {
+                    Some(_) => None,
+                    None => sandbox.fault_of(loaded, &operation.body)?,
+                };
                 let is_wrong = fault.is_some();
                 return Ok(refused(fault.unwrap_or(reason), is_wrong));
             }

@@ -57,6 +57,16 @@ pub trait Guest {
     fn answer(&self, request: &GuestRequest) -> GuestReply;
     /// The fuel of all its calls so far.
     fn fuel(&self) -> u64;
+    /// Whether it says that two values, whose bytes differ, mean the same.
+    fn calls_equal(&self, _one: &[u8], _other: &[u8]) -> bool {
+        false
+    }
+
+    /// Whether two versions are the same for it, in bytes or in meaning.
+    fn is_same(&self, one: &Option<Bytes>, other: &Option<Bytes>) -> bool {
+        let both = one.as_ref().zip(other.as_ref());
+        one == other || both.is_some_and(|(one, other)| self.calls_equal(one, other))
+    }
 }
 
 /// Makes requests for folds as a node would make them.

@@ -418,7 +418,7 @@ impl Ledger {
     /// Whether two versions with the same writes are equal; if not, that is the finding.
     fn agree(&mut self, one: Number, other: Number) -> bool {
         let value = |number: Number| &self.all[number].sibling.version.value;
-        if value(one) == value(other) {
+        if self.guest.is_same(value(one), value(other)) {
             self.figures.compared += 1;
             return true;
         }

@@ -383,7 +383,7 @@ impl Run<'_> {
         };
         let ask = match (self.below(8), self.subject.kind) {
             (0 | 1, _) => Ask::Get { raw: false },
-            (_, ModuleKind::DataType | ModuleKind::StrictType) => {
+            (_, ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType) => {
                 Ask::Operate { operation: sample }
             }
             (2, ModuleKind::Reconciler) => Ask::Delete {

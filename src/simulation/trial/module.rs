@@ -85,6 +85,10 @@ impl Guest for Sandboxed {
     fn fuel(&self) -> u64 {
         self.loaded.figures().fuel
     }
+
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        self.sandbox.calls_equal(&self.loaded, one, other)
+    }
 }
 
 /// Loads a module, and draws the values that its clients write: `given` ones, otherwise the

@@ -124,7 +124,9 @@ fn stands(
     let value = |number| evaluate(ledger, number, without, instead);
     match finding {
         Finding::Apart { one, other, .. } => match (value(*one), value(*other)) {
-            (Ok(Some(one)), Ok(Some(other))) => one.version.value != other.version.value,
+            (Ok(Some(one)), Ok(Some(other))) => {
+                !(ledger.guest).is_same(&one.version.value, &other.version.value)
+            }
             _ => false,
         },
         Finding::Failed { fold, .. } => value(*fold).is_err(),

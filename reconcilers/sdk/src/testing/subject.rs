@@ -95,6 +95,13 @@ fn folded(fold: Fold, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::A
     })
 }
 
+/// Any [`Meaning`](crate::Meaning).
+pub type Equal = fn(&[u8], &[u8]) -> bool;
+
+fn asked(equal: Option<Equal>, one: &[u8], other: &[u8]) -> bool {
+    equal.is_some_and(|equal| guarded(|| Ok(equal(one, other))) == Ok(true))
+}
+
 /// None when there are none: the engine then makes up its own.
 fn own(samples: Vec<Vec<u8>>) -> Option<Vec<Vec<u8>>> {
     (!samples.is_empty()).then_some(samples)
@@ -118,7 +125,7 @@ impl Subject for Alone {
 }
 
 /// A reconciler.
-pub struct Merge<M>(pub PhantomData<M>);
+pub struct Merge<M>(pub Option<Equal>, pub PhantomData<M>);
 
 impl<M: Reconciler> Subject for Merge<M> {
     fn kind(&self) -> Kind {
@@ -132,10 +139,14 @@ impl<M: Reconciler> Subject for Merge<M> {
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
         folded(M::fold, item, siblings)
     }
+
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        asked(self.0, one, other)
+    }
 }
 
 /// A data type: of the usual kind, or for strict tables.
-pub struct Type<D>(pub Kind, pub PhantomData<D>);
+pub struct Type<D>(pub Kind, pub Option<Equal>, pub PhantomData<D>);
 
 impl<D: DataType> Subject for Type<D> {
     fn kind(&self) -> Kind {
@@ -148,6 +159,10 @@ impl<D: DataType> Subject for Type<D> {
 
     fn fold(&self, item: &laws::Item, siblings: &[&laws::Sibling]) -> laws::Answer {
         folded(D::fold, item, siblings)
+    }
+
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+        asked(self.1, one, other)
     }
 
     fn apply(

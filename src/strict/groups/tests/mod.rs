@@ -17,6 +17,7 @@ mod outages;
 mod reading;
 mod recovering;
 mod remembered;
+mod rewinding;
 mod store;
 mod transactions;
 mod world;

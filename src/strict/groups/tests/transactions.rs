@@ -1,24 +1,29 @@
 //! A bank: tellers move money between accounts while nodes fail. Each picture and each list of all
-//! accounts must add up, what was called done is done once, and what was refused is not.
+//! accounts must add up, and so must each moment that their history restores. What was called done is done
+//! once, and what was refused is not.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
 
+use super::super::super::derived::history::{History, Record};
+use super::super::super::derived::{Derivation, Shelf};
 use super::super::super::id::{ItemKey, Partition, TableId};
 use super::super::super::range::KeyRange;
 use super::super::super::request::{
-    Ask, Attempt, Condition, Ends, Item, Listing, Name, Part as Shown, Refusal, Request, Response,
-    Version,
+    Ask, Attempt, Begin, Condition, Ends, Following, Item, Left, Listing, Name, Part as Shown,
+    Refusal, Request, Response, Version,
 };
 use super::super::super::sabotage::{self, Variant};
 use super::super::super::transactions::{HOMES, MAX_PARTS, Part, Transaction};
 use super::super::Event;
 use super::outages::{is_done, put};
+use super::rewinding::rewound;
 use super::world::{BEGINNING_US, Plan, World};
 
 const TABLE: TableId = TableId(7);
+const HISTORY: Shelf = Shelf([1; 8]);
 const ACCOUNTS: u32 = 4;
 const EACH: i64 = 100;
 /// How long a teller waits for a node before it asks another one, in milliseconds.
@@ -160,6 +165,16 @@ impl Bank {
             ask: Arc::new(request),
             timeout_ms: TIMEOUT_MS,
         };
+        let derivation = Derivation {
+            table: TABLE,
+            revision: 1,
+            history: Some(History {
+                shelf: HISTORY,
+                for_us: 3_600_000_000,
+            }),
+            indexes: Vec::new(),
+        };
+        world.step(node, Event::Derive(vec![Arc::new(derivation)]));
         world.step(node, event);
     }
 
@@ -344,10 +359,67 @@ impl Bank {
         if let Some(lost) = self.done.iter().find(|number| !has(number)) {
             return Err(format!("move {lost} was called done, and is not"));
         }
-        match self.refused.iter().find(has) {
-            Some(done) => Err(format!("move {done} was refused, and is done")),
-            None => Ok(()),
+        if let Some(done) = self.refused.iter().find(has) {
+            return Err(format!("move {done} was refused, and is done"));
         }
+        let now = |number| {
+            (
+                account(number),
+                journal[&format!("account {number}")].clone(),
+            )
+        };
+        self.restore_each_moment(&(0..ACCOUNTS).map(now).collect())
+    }
+
+    /// The history of a group, with the time of each record.
+    fn history(&mut self, partition: Partition) -> Vec<(u64, Record)> {
+        let (mut records, mut begin) = (Vec::new(), Begin::Start);
+        loop {
+            let following = Following {
+                begin,
+                limit: 100,
+                max_bytes: 100_000,
+            };
+            let ask = Ask::History(HISTORY, following);
+            let asked = self.asked(Task::Look(Vec::new()), ask, partition, account(0));
+            let Response::Followed(page) = self.ask(asked, 20_000) else {
+                panic!("the history of {partition:?} cannot be read");
+            };
+            for changed in page.changes {
+                let Left::Item(row) = changed.left else {
+                    panic!("{changed:?}")
+                };
+                records.push((changed.at_us, Record::read(&row.value).expect("a record")));
+            }
+            if page.done {
+                return records;
+            }
+            begin = Begin::After(page.reached);
+        }
+    }
+
+    /// Goes back to the time of each record: the accounts have to add up.
+    fn restore_each_moment(&mut self, accounts: &BTreeMap<ItemKey, Item>) -> Result<(), String> {
+        let groups = (0..self.world.plan.partitions).map(Partition);
+        let records: Vec<_> = groups.flat_map(|group| self.history(group)).collect();
+        // Each move has three parts, and the opening one for each account.
+        if records.len() < 3 * self.done.len() + ACCOUNTS as usize {
+            return Err(format!("the history has only {} records", records.len()));
+        }
+        for at_us in records
+            .iter()
+            .map(|(at_us, _)| *at_us)
+            .collect::<BTreeSet<_>>()
+        {
+            let then = rewound(accounts, &records, at_us);
+            let sum: i64 = then.values().map(amount).sum();
+            if sum != EACH * i64::from(ACCOUNTS) {
+                return Err(format!(
+                    "as of {at_us} the accounts add up to {sum}: {then:?}"
+                ));
+            }
+        }
+        Ok(())
     }
 }
 
