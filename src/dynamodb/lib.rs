@@ -56,6 +56,7 @@ struct Service {
     node: Arc<Node>,
     counts: Counts,
     ids: wire::RequestIds,
+    signing_keys: signature::SigningKeys,
     /// Whether the node has been ready.
     is_started: AtomicBool,
     /// How long a request waits for that, in milliseconds.
@@ -80,6 +81,7 @@ fn serve(node: &Arc<Node>, start_ms: u64) -> DynamoDb {
         ids: wire::RequestIds::new(node),
         node: node.clone(),
         counts: Counts::default(),
+        signing_keys: signature::SigningKeys::default(),
         is_started: AtomicBool::new(false),
     });
     Arc::new(move |gate, call| {

@@ -4,6 +4,8 @@
 //! cluster nothing is checked; comparing signatures takes the same time wherever they differ.
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::sync::{Arc, PoisonError, RwLock, Weak};
 use std::time::UNIX_EPOCH;
 
 use data_encoding::{HEXLOWER, HEXLOWER_PERMISSIVE};
@@ -12,9 +14,11 @@ use kinfold_api::Call;
 use kinfold_api::access::Caller;
 use kinfold_node::Node;
 use kinfold_protocol::access::KeyId;
+use kinfold_protocol::catalog::Catalog;
 use percent_encoding::percent_decode_str;
 use sha2::{Digest, Sha256};
 
+use crate::Service;
 use crate::error::{self, Result};
 use crate::reply::date;
 use crate::wire::header;
@@ -25,12 +29,49 @@ const MAX_SKEW_US: u64 = 15 * 60 * 1_000_000;
 /// The region of clients that name none.
 const USUAL_REGION: &str = "us-east-1";
 
+/// How many signing keys a node keeps, some 300 bytes each. A client has one for a day.
+const MAX_SIGNING_KEYS: usize = 4_096;
+/// The longest credential whose signing key is kept: the region is the client's to choose.
+const MAX_KEPT_BYTES: usize = 128;
+
+/// The keys that have signed requests, by their credentials. Deriving one takes longer than all the rest of a
+/// signature's check.
+#[derive(Default)]
+pub struct SigningKeys(RwLock<Derived>);
+
+#[derive(Default)]
+struct Derived {
+    /// They count for this catalog only, so that a revoked key is gone at once.
+    catalog: Weak<Catalog>,
+    keys: BTreeMap<String, (KeyId, Hmac<Sha256>)>,
+}
+
+impl SigningKeys {
+    fn get(&self, catalog: &Arc<Catalog>, credential: &str) -> Option<(KeyId, Hmac<Sha256>)> {
+        let derived = self.0.read().unwrap_or_else(PoisonError::into_inner);
+        let is_current = derived.catalog.as_ptr() == Arc::as_ptr(catalog);
+        derived.keys.get(credential).filter(|_| is_current).cloned()
+    }
+
+    fn keep(&self, catalog: &Arc<Catalog>, credential: &str, key: (KeyId, Hmac<Sha256>)) {
+        let mut derived = self.0.write().unwrap_or_else(PoisonError::into_inner);
+        if derived.catalog.as_ptr() != Arc::as_ptr(catalog)
+            || derived.keys.len() >= MAX_SIGNING_KEYS
+        {
+            derived.keys.clear();
+            derived.catalog = Arc::downgrade(catalog);
+        }
+        derived.keys.insert(credential.to_owned(), key);
+    }
+}
+
 /// A part of the signature, from the `Authorization` header or else from the query.
 fn part<'c>(call: &Call<'c>, name: &str) -> Option<Cow<'c, str>> {
     let value = |part: &'c str| part.strip_prefix(name)?.strip_prefix('=');
     if let Some(authorization) = header(call, "authorization") {
         return authorization
-            .split([' ', ','])
+            .split(',')
+            .flat_map(|part| part.split(' '))
             .find_map(value)
             .map(Cow::from);
     }
@@ -52,20 +93,20 @@ pub fn region(call: &Call<'_>) -> String {
 }
 
 /// The client that has signed the request; none where clients need not say who they are.
-pub fn signer<'c>(node: &Node, call: &Call<'c>, body: &[u8]) -> Result<Option<Caller<'c>>> {
+pub fn signer<'c>(service: &Service, call: &Call<'c>, body: &[u8]) -> Result<Option<Caller<'c>>> {
     let caller = call.caller;
     if caller.is_anyone() {
         return Ok(None);
     }
-    match proven(node, call, body) {
-        Ok(id) => Ok(Some(caller.signed_by(id, node))),
+    match proven(service, call, body) {
+        Ok(id) => Ok(Some(caller.signed_by(id, &service.node))),
         Err(error) if caller.is_enforced() => Err(error),
         Err(_) => Ok(None),
     }
 }
 
 /// The key with which the request is signed.
-fn proven(node: &Node, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
+fn proven(service: &Service, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
     let authorization = header(call, "authorization");
     let query = call.parts.uri.query().unwrap_or_default();
     match (authorization, query.contains("X-Amz-Algorithm=")) {
@@ -83,7 +124,7 @@ fn proven(node: &Node, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
         .or(part(call, "Date"));
     let time = time.unwrap_or_default();
     let signed_us = point(&time).ok_or_else(|| error::signature_lacks("X-Amz-Date"))?;
-    let now_us = node.shared_us();
+    let now_us = service.node.shared_us();
     if signed_us.abs_diff(now_us) > MAX_SKEW_US {
         return Err(error::signature_expired(time, date(now_us)));
     }
@@ -96,29 +137,41 @@ fn proven(node: &Node, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
         let wanted = format_args!("{}/REGION/dynamodb/aws4_request", &time[..8]);
         return Err(error::wrong_scope(wanted));
     }
-    let id = KeyId::from_aws(id).filter(|_| header(call, "x-amz-security-token").is_none());
-    let known = id.and_then(|id| Some((id, call.caller.signing_secret(id)?)));
-    let (id, secret) = known.ok_or_else(|| match node.readiness() {
-        Ok(()) => error::unknown_key(),
-        Err(why) => error::internal(format_args!("this node does not know the keys yet: {why}")),
-    })?;
-    let first = format!("AWS4{}", secret.for_aws()).into_bytes();
-    let derive = |key: Vec<u8>, step: &&str| mac(&key, step).finalize().into_bytes().to_vec();
-    let key = steps.iter().fold(first, derive);
+    if header(call, "x-amz-security-token").is_some() {
+        return Err(error::unknown_key());
+    }
+    let catalog = service.node.catalog();
+    let (key, is_new) = match service.signing_keys.get(&catalog, &credential) {
+        Some(kept) => (kept, false),
+        None => (derive(&service.node, call, id, &steps)?, true),
+    };
     let request = HEXLOWER.encode(&Sha256::digest(canonical(call, &signed, body)));
-    let expected = mac(&key, &format!("{ALGORITHM}\n{time}\n{scope}\n{request}"));
+    let text = [ALGORITHM, "\n", &time, "\n", scope, "\n", &request].concat();
+    let (id, expected) = (key.0, key.1.clone().chain_update(text));
     let given = HEXLOWER_PERMISSIVE
         .decode(signature.as_bytes())
         .unwrap_or_default();
     expected
         .verify_slice(&given)
         .map_err(|_| error::wrong_signature())?;
+    if is_new && credential.len() <= MAX_KEPT_BYTES {
+        service.signing_keys.keep(&catalog, &credential, key);
+    }
     Ok(id)
 }
 
-fn mac(key: &[u8], text: &str) -> Hmac<Sha256> {
-    let mac = Hmac::<Sha256>::new_from_slice(key).expect("any length will do");
-    mac.chain_update(text)
+/// The key of this id, and what signs for it within a scope of these steps.
+fn derive(node: &Node, call: &Call<'_>, id: &str, steps: &[&str]) -> Result<(KeyId, Hmac<Sha256>)> {
+    let known = KeyId::from_aws(id).and_then(|id| Some((id, call.caller.signing_secret(id)?)));
+    let (id, secret) = known.ok_or_else(|| match node.readiness() {
+        Ok(()) => error::unknown_key(),
+        Err(why) => error::internal(format_args!("this node does not know the keys yet: {why}")),
+    })?;
+    let keyed = |key: &[u8]| Hmac::<Sha256>::new_from_slice(key).expect("any length will do");
+    let first = keyed(format!("AWS4{}", secret.for_aws()).as_bytes());
+    let next =
+        |mac: Hmac<Sha256>, step: &&str| keyed(&mac.chain_update(step).finalize().into_bytes());
+    Ok((id, steps.iter().fold(first, next)))
 }
 
 /// The request in the form that is signed, with the headers that are named.
@@ -127,7 +180,8 @@ fn canonical(call: &Call<'_>, signed: &str, body: &[u8]) -> String {
     let is_signed = |it: &&str| !it.is_empty() && !it.starts_with("X-Amz-Signature=");
     let mut query: Vec<&str> = query.filter(is_signed).collect();
     query.sort_unstable_by_key(|parameter| parameter.split_once('='));
-    let mut text = format!("POST\n/\n{}\n", query.join("&"));
+    let mut text = String::with_capacity(512);
+    text.extend(["POST\n/\n", &query.join("&"), "\n"]);
     for name in signed.split(';') {
         text.extend([name, ":"]);
         for (place, value) in call.parts.headers.get_all(name).iter().enumerate() {

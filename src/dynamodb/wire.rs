@@ -115,7 +115,7 @@ async fn carry_out(
     let operation = operation?;
     let signer = match call.parts.uri.path() {
         KEYED_PATH => None,
-        _ => signature::signer(node, call, &body)?,
+        _ => signature::signer(service, call, &body)?,
     };
     let call = Call {
         parts: call.parts,

@@ -393,6 +393,9 @@ impl Node {
                 catalog.propose_reconciler(name, module);
             }
         })
-        .await
+        .await?;
+        // Modules that earlier releases do not know are in no digest, so the machine notices no change.
+        self.refresh_catalog();
+        Ok(())
     }
 }

@@ -11,7 +11,7 @@ use crate::run::{Gone, Id, Run, Stamp, Unit};
 use crate::state::{State, Writer, united};
 
 /// How many bytes of deleted content a state keeps at least. A copy that still has a deleted passage is
-/// compared with it, so that the passage does not count as new. A larger state keeps a quarter of its view.
+/// compared with it, so that the passage does not count as new. A larger state keeps an eighth of its view.
 const KEPT_BYTES: usize = 8 << 10;
 /// The deletions of so many edits are kept beyond that, so that a deleted chapter is not forgotten with
 /// the next letter.
@@ -303,7 +303,7 @@ impl<'a> Draft<'a> {
         let too_much = deleted.into_iter().rev().find(|(time, bytes)| {
             kept += bytes;
             let is_recent = now.saturating_sub(*time) < RECENT_EDITS && kept <= RECENT_BYTES;
-            !is_recent && kept > KEPT_BYTES.max(live_bytes / 4)
+            !is_recent && kept > KEPT_BYTES.max(live_bytes / 8)
         });
         too_much.map_or(0, |(time, _)| time)
     }

@@ -2,13 +2,14 @@
 //! none of them.
 //!
 //! ```text
-//! state = 1, count of actors, actors (sorted), content of all runs, count of runs, runs
+//! state = 1, the unit, count of actors, actors (sorted), content of all runs, count of runs, runs
 //! run   = flags, [length], stamp, [offset], [deletions], [origin]
 //! stamp = difference of times and a bit, [actor, difference of its lag]
 //! ```
 //!
-//! Numbers are varints. A stamp is told from the one before it; its actor, and the lag of the actor's
-//! counter behind the time, are only told if they have changed.
+//! Numbers are varints. A run's stamp is told from that of the run before it, and a deletion's from its
+//! run's or from the last deletion's, whichever is nearer. The actor, and the lag of its counter behind the
+//! time, are only told if they have changed.
 //!
 //! Promises: equal sets of units are equal bytes; no bytes make these functions panic.
 
@@ -21,9 +22,14 @@ use crate::run::{Gone, Id, Run, Stamp, Unit};
 
 const FORMAT: u8 = 1;
 
-/// The flags of a run. The lowest three bits say how it is deleted.
+/// The flags of a run. The lowest three bits say how it is deleted: not at all (0), by one edit with a
+/// step (2 + the step), or as follows.
 const GONE: u8 = 0b111;
 const BY_SEVERAL: u8 = 4;
+/// By an edit that is told from the last deletion, with a step of 0, or one less for -1.
+const BY_NEAR: u8 = 6;
+/// By the edit of the last deletion.
+const BY_SAME: u8 = 7;
 const FORGOTTEN: u8 = 1 << 3;
 const TYPED: u8 = 1 << 4;
 const HAS_OFFSET: u8 = 1 << 5;
@@ -42,6 +48,7 @@ pub struct State<'a> {
     /// For each actor: its place in the list that stamps go by, and its last lag.
     places: Vec<(u32, u64)>,
     last: Stamp,
+    last_deletion: Stamp,
 }
 
 fn small(number: u64) -> Result<u32, Fault> {
@@ -65,6 +72,7 @@ impl<'a> State<'a> {
             runs: reader,
             places: (0..actors.len() as u32).map(|place| (place, 0)).collect(),
             last: Stamp::default(),
+            last_deletion: Stamp::default(),
             actors,
             unit,
         })
@@ -112,6 +120,21 @@ impl<'a> State<'a> {
         }
     }
 
+    fn gone(&mut self, how: u8) -> Result<Gone, Fault> {
+        let (stamp, step) = match how {
+            0 => return Ok(Gone::No),
+            BY_SEVERAL => {
+                let stamps = (0..self.runs.number()?).map(|_| self.other_stamp());
+                return stamps.collect::<Result<_, _>>().map(Gone::BySeveral);
+            }
+            BY_SAME => (self.last_deletion, 0),
+            1..BY_SEVERAL => (self.stamp(self.last)?, how as i8 - 2),
+            _ => (self.stamp(self.last_deletion)?, how as i8 - BY_NEAR as i8),
+        };
+        self.last_deletion = stamp;
+        Ok(Gone::By(self.placed(stamp), step))
+    }
+
     /// The next run.
     pub fn run(&mut self) -> Result<Option<Run<'a>>, Fault> {
         if self.count == 0 {
@@ -129,15 +152,10 @@ impl<'a> State<'a> {
             stamp: self.placed(self.last),
             offset: self.small_if(flags & HAS_OFFSET != 0, 0)?,
         };
-        let gone = match flags & GONE {
-            0 if flags & FORGOTTEN == 0 => Gone::No,
-            step @ 1..=3 => Gone::By(self.other_stamp()?, step as i8 - 2),
-            BY_SEVERAL => {
-                let stamps = (0..self.runs.number()?).map(|_| self.other_stamp());
-                Gone::BySeveral(stamps.collect::<Result<_, _>>()?)
-            }
-            _ => return Err("a run has wrong flags"),
-        };
+        let gone = self.gone(flags & GONE)?;
+        if flags & FORGOTTEN != 0 && gone == Gone::No {
+            return Err("a run is forgotten and not deleted");
+        }
         let mut origin = None;
         if flags & HAS_ORIGIN != 0 {
             let (stamp, offset) = (self.other_stamp()?, small(self.runs.number()?)?);
@@ -189,6 +207,7 @@ pub struct Writer<'a> {
     open: Option<Run<'a>>,
     lags: Vec<u64>,
     last: Stamp,
+    last_deletion: Stamp,
 }
 
 impl<'a> Writer<'a> {
@@ -207,6 +226,7 @@ impl<'a> Writer<'a> {
             open: None,
             lags: vec![0; actors.len()],
             last: Stamp::default(),
+            last_deletion: Stamp::default(),
         }
     }
 
@@ -221,11 +241,11 @@ impl<'a> Writer<'a> {
         }
     }
 
-    fn stamp(&mut self, stamp: Stamp) {
+    fn stamp(&mut self, stamp: Stamp, base: Stamp) {
         let lag = u64::from(stamp.time).wrapping_sub(stamp.counter);
         let before = std::mem::replace(&mut self.lags[stamp.actor as usize], lag);
-        let is_told = stamp.actor != self.last.actor || lag != before;
-        let later = stamp.time.wrapping_sub(self.last.time) as i32;
+        let is_told = stamp.actor != base.actor || lag != before;
+        let later = stamp.time.wrapping_sub(base.time) as i32;
         let zigzag = ((later << 1) ^ (later >> 31)) as u32;
         varint::put(&mut self.runs, u64::from(zigzag) << 1 | u64::from(is_told));
         if is_told {
@@ -237,11 +257,18 @@ impl<'a> Writer<'a> {
     fn write(&mut self, run: &Run<'_>) {
         let is_single = run.len == 1;
         let flag = |flag: u8, is_set: bool| if is_set { flag } else { 0 };
-        let gone = match run.gone {
-            Gone::No => 0,
-            // A single unit has no steps.
-            Gone::By(_, step) => (if is_single { 2 } else { step + 2 }) as u8,
-            Gone::BySeveral(_) => BY_SEVERAL,
+        let (own, before) = (run.first.stamp, self.last_deletion);
+        // A single unit has no steps.
+        let step = if is_single { 0 } else { run.gone.step() };
+        let is_near = |it: Stamp| it.time.abs_diff(before.time) < it.time.abs_diff(own.time);
+        let (gone, base) = match run.gone {
+            Gone::No => (0, None),
+            Gone::By(stamp, _) if stamp == before && step == 0 => (BY_SAME, None),
+            Gone::By(stamp, _) if is_near(stamp) && step <= 0 => {
+                (BY_NEAR.wrapping_add_signed(step), Some(before))
+            }
+            Gone::By(..) => ((step + 2) as u8, Some(own)),
+            Gone::BySeveral(_) => (BY_SEVERAL, Some(own)),
         };
         self.count += 1;
         self.runs.push(
@@ -254,19 +281,21 @@ impl<'a> Writer<'a> {
         if !is_single {
             varint::put(&mut self.runs, run.len.into());
         }
-        self.stamp(run.first.stamp);
-        self.last = run.first.stamp;
+        self.stamp(own, self.last);
+        self.last = own;
         if run.first.offset > 0 {
             varint::put(&mut self.runs, run.first.offset.into());
         }
-        if let Gone::BySeveral(stamps) = &run.gone {
-            varint::put(&mut self.runs, stamps.len() as u64);
+        match &run.gone {
+            Gone::No => {}
+            Gone::By(stamp, _) => self.last_deletion = *stamp,
+            Gone::BySeveral(stamps) => varint::put(&mut self.runs, stamps.len() as u64),
         }
-        for stamp in run.gone.stamps() {
-            self.stamp(*stamp);
+        if let Some(base) = base {
+            (run.gone.stamps().iter()).for_each(|stamp| self.stamp(*stamp, base));
         }
         if let Some(origin) = &run.origin {
-            self.stamp(origin.stamp);
+            self.stamp(origin.stamp, own);
             varint::put(&mut self.runs, origin.offset.into());
         }
     }

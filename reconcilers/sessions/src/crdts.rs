@@ -78,7 +78,7 @@ impl Crdt for Kinfold {
 pub struct Yrs;
 
 impl Yrs {
-    fn load(person: u64, states: &[&[u8]]) -> Doc {
+    pub fn load(person: u64, states: &[&[u8]]) -> Doc {
         let doc = Doc::with_options(Options {
             offset_kind: OffsetKind::Utf16,
             ..Options::with_client_id(person)
@@ -92,7 +92,7 @@ impl Yrs {
         doc.transact_mut().apply_update(update).expect("it fits");
     }
 
-    fn save(doc: &Doc) -> Vec<u8> {
+    pub fn save(doc: &Doc) -> Vec<u8> {
         doc.transact()
             .encode_state_as_update_v2(&StateVector::default())
     }

@@ -9,6 +9,8 @@
 //! libraries replay in memory; "one edit" is what they would need in a module's place.
 
 mod crdts;
+#[cfg(test)]
+mod yjs;
 
 use std::fs::File;
 use std::io::BufReader;

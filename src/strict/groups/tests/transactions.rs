@@ -413,7 +413,8 @@ impl Bank {
         {
             let then = rewound(accounts, &records, at_us);
             let sum: i64 = then.values().map(amount).sum();
-            if sum != EACH * i64::from(ACCOUNTS) {
+            // By a slow clock a move may be earlier than the opening, and is undone with it.
+            if sum != EACH * i64::from(ACCOUNTS) && !then.is_empty() {
                 return Err(format!(
                     "as of {at_us} the accounts add up to {sum}: {then:?}"
                 ));

@@ -1,0 +1,79 @@
+//! A data type on Yjs's Rust port, whose merged updates are equal in meaning and not in bytes.
+
+use kinfold_reconciler::{DataType, Dice, Event, Item, Meaning, Outcome, Sibling, View, testing};
+use yrs::{GetString, ReadTxn, Text, Transact};
+
+use crate::crdts::{Crdt, Yrs};
+
+/// A text to whose start each operation adds its bytes; an empty one deletes the first letter.
+struct Note;
+
+impl DataType for Note {
+    const SUMMARY: &str = "A text of Yjs";
+
+    fn fold(_: &Item, siblings: &[Sibling]) -> Result<Outcome, String> {
+        let states: Vec<&[u8]> = siblings
+            .iter()
+            .filter_map(|it| it.value.as_deref())
+            .collect();
+        match states.is_empty() {
+            true => Ok(Outcome::Deleted),
+            false => yrs::merge_updates_v2(states)
+                .map(Outcome::Merged)
+                .map_err(|why| why.to_string()),
+        }
+    }
+
+    fn apply(
+        _: &Item,
+        state: Option<&[u8]>,
+        operation: &[u8],
+        event: &Event,
+    ) -> Result<Vec<u8>, String> {
+        let bytes = event.dot.actor.iter().map(|byte| u64::from(*byte));
+        let person = bytes.fold(event.dot.counter, |so_far, byte| {
+            (so_far * 257 + byte) % 4_294_967_291
+        });
+        let doc = Yrs::load(person, state.as_slice());
+        let text = doc.get_or_insert_text("text");
+        let is_empty = text.get_string(&doc.transact()).is_empty();
+        match str::from_utf8(operation).map_err(|why| why.to_string())? {
+            "" if !is_empty => text.remove_range(&mut doc.transact_mut(), 0, 1),
+            letters => text.insert(&mut doc.transact_mut(), 0, letters),
+        }
+        Ok(Yrs::save(&doc))
+    }
+
+    fn render(state: &[u8]) -> Result<View, String> {
+        Ok(View {
+            body: Yrs::text(state).into(),
+            content_type: "text/plain",
+        })
+    }
+
+    fn operations(seed: u64, count: u32) -> Vec<Vec<u8>> {
+        let mut dice = Dice::new(seed);
+        (0..count)
+            .map(|_| dice.pick(&["", "a", "bc"]).into())
+            .collect()
+    }
+}
+
+impl Meaning for Note {
+    /// Both have the same insertions and deletions.
+    fn equal(one: &[u8], other: &[u8]) -> bool {
+        let snapshot = |state| Yrs::load(0, &[state]).transact().snapshot();
+        snapshot(one) == snapshot(other)
+    }
+}
+
+#[test]
+#[should_panic(expected = "KINFOLD_SEED")]
+fn it_is_not_lawful_by_its_bytes() {
+    testing::check_data_type::<Note>();
+}
+
+#[test]
+fn it_is_lawful_by_its_meaning() {
+    testing::check_data_type_by_meaning::<Note>();
+}
