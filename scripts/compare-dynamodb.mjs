@@ -10,7 +10,7 @@
 
 import { createHash, createHmac, randomUUID } from "node:crypto";
 import { basename } from "node:path";
-import { ask, compare, freeAddresses, KEYS, kinfold, start, until } from "./comparing.mjs";
+import { compare, freeAddresses, kinfold, prepared, sender, start, until } from "./comparing.mjs";
 
 const [program, ...emulators] = process.argv.slice(2);
 if (!program) {
@@ -42,14 +42,12 @@ function signed(url, key, operation, request) {
   const { host, ...headers } = fields;
   headers.authorization = `AWS4-HMAC-SHA256 ${credential}, SignedHeaders=${names}, Signature=${signature}`;
   headers["amz-sdk-request"] = "attempt=1; max=3";
-  return () => ask("POST", url, body, Object.assign(headers, { "amz-sdk-invocation-id": randomUUID() }));
+  // Each write gets its name when it is sent.
+  if (operation !== "PutItem") headers["amz-sdk-invocation-id"] = randomUUID();
+  return sender("POST", url, body, headers);
 }
 
-/** Sends for each key what `prepare` made for it the first time, so that the client's work is not measured. */
-function prepared(prepare) {
-  const senders = new Map();
-  return (key) => (senders.get(key) ?? senders.set(key, prepare(key)).get(key))();
-}
+const named = (header) => () => `${header}: ${randomUUID()}\r\n`;
 
 /** Makes the table, and returns the two kinds of requests. */
 async function served(name, members, urlOf, credentials = ANY) {
@@ -63,7 +61,7 @@ async function served(name, members, urlOf, credentials = ANY) {
   await until(`${name} starts`, signed(urlOf("k0"), credentials, "CreateTable", table));
   await until("its table", put("k0"));
   return [
-    { name: `PutItem, ${name}`, members, request: prepared(put) },
+    { name: `PutItem, ${name}`, members, request: prepared(put, named("amz-sdk-invocation-id")) },
     { name: `GetItem, ${name}`, members, request: prepared(get) },
   ];
 }
@@ -75,11 +73,10 @@ for (const isClosed of [false, true]) {
   const kinds = await served(isClosed ? "signed" : "open", members, (it) => urls.get(it) ?? first, key ?? ANY);
   urls = await leaders("items");
   const path = (it) => `${strict.get(it)}/v1/tables/strict/items/${it}`;
-  const named = () => ({ ...headers, "idempotency-key": randomUUID(), "kinfold-attempt": "1" });
-  const bodies = new Map(KEYS.map((it) => [it, JSON.stringify(item(it))]));
-  const put = (it) => ask("PUT", path(it), bodies.get(it), named());
-  await compare([{ name: "PUT", members, request: put }, kinds[0]]);
-  await compare([{ name: "GET", members, request: (it) => ask("GET", path(it), null, headers) }, kinds[1]]);
+  const put = (it) => sender("PUT", path(it), JSON.stringify(item(it)), { ...headers, "kinfold-attempt": "1" });
+  const get = (it) => sender("GET", path(it), null, headers);
+  await compare([{ name: "PUT", members, request: prepared(put, named("idempotency-key")) }, kinds[0]]);
+  await compare([{ name: "GET", members, request: prepared(get) }, kinds[1]]);
   for (const member of members) member.kill("SIGKILL");
 }
 

@@ -66,27 +66,38 @@ function connection(host) {
 }
 
 /**
- * One exchange over HTTP/1.1 that has to succeed, and whose answer has a length. Node's own client takes more time
- * than the servers: they would wait for it, and be measured at another load for each kind of request.
+ * Returns a function for one exchange over HTTP/1.1 that has to succeed, and whose answer has a length; it takes
+ * further lines for the head. Node's own client takes more time than the servers: they would wait for it, and be
+ * measured at another load for each kind of request.
  */
-export function ask(method, url, body, headers = {}) {
+export function sender(method, url, body, headers = {}) {
   const [, host, path] = /^http:\/\/([^/]+)(.*)$/.exec(url);
   let head = `${method} ${path || "/"} HTTP/1.1\r\ncontent-length: ${body?.length ?? 0}\r\nhost: ${host}\r\n`;
   for (const name in headers) head += `${name}: ${headers[name]}\r\n`;
-  return new Promise((done, fail) => {
-    const socket = connection(host);
-    let answer = "";
-    socket.fail = fail;
-    socket.take = (part) => {
-      answer += part.toString("latin1");
-      const start = answer.indexOf("\r\n\r\n") + 4;
-      const fields = answer.slice(0, start);
-      if (start < 4 || answer.length < start + Number(/content-length: (\d+)/i.exec(fields)?.[1] ?? 0)) return;
-      /connection: close/i.test(fields) ? socket.end() : idle.get(host).push(socket);
-      answer[9] === "2" ? done(answer.slice(start)) : fail(new Error(`${url}: ${answer}`));
-    };
-    socket.write(`${head}\r\n${body ?? ""}`, "latin1");
-  });
+  const whole = Buffer.from(`${head}\r\n${body ?? ""}`);
+  return (lines) =>
+    new Promise((done, fail) => {
+      const socket = connection(host);
+      let answer = "";
+      socket.fail = fail;
+      socket.take = (part) => {
+        answer += part.toString("latin1");
+        const start = answer.indexOf("\r\n\r\n") + 4;
+        const fields = answer.slice(0, start);
+        if (start < 4 || answer.length < start + Number(/content-length: (\d+)/i.exec(fields)?.[1] ?? 0)) return;
+        /connection: close/i.test(fields) ? socket.end() : idle.get(host).push(socket);
+        answer[9] === "2" ? done(answer.slice(start)) : fail(new Error(`${url}: ${answer}`));
+      };
+      socket.write(lines ? `${head}${lines}\r\n${body}` : whole);
+    });
+}
+
+export const ask = (...request) => sender(...request)();
+
+/** Sends for each key what `prepare` made for it the first time, with these further lines. */
+export function prepared(prepare, lines = () => "") {
+  const senders = new Map();
+  return (key) => (senders.get(key) ?? senders.set(key, prepare(key)).get(key))(lines());
 }
 
 /** Three nodes with a table `strict`. A closed cluster serves the holder of the key that comes with it. */
