@@ -27,7 +27,7 @@ const NAMES: [&str; 3] = ["a", "b", "c"];
 const DEFAULT_PORT_BASE: u16 = 8101;
 /// How long the nodes may take to find each other: a few rounds of gossip,
 /// and the compilation of the built-in modules on a slow machine.
-const READY_PATIENCE: Duration = Duration::from_secs(60);
+const READY_PATIENCE: Duration = Duration::from_secs(300);
 /// How often to check whether they are ready.
 const READY_POLL: Duration = Duration::from_millis(5);
 

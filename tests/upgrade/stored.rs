@@ -180,7 +180,13 @@ fn assert_as_stored(cluster: &Cluster, expected: &Value) {
             Value::Object(digests) => digests.keys().cloned().map(Value::from).collect(),
             names => names.as_array().expect("names").clone(),
         };
-        assert_eq!(names(&reconcilers["reconcilers"], "name"), kept);
+        // Built-in modules that have come since are there at once.
+        const NEW: [&str; 3] = ["counter", "list", "text"];
+        let (new, old): (Vec<_>, Vec<_>) = names(&reconcilers["reconcilers"], "name")
+            .into_iter()
+            .partition(|name| NEW.iter().any(|new| name == new));
+        assert_eq!(new, NEW);
+        assert_eq!(old, kept);
         let uploaded = http.get(&format!("/v1/reconcilers/{UPLOADED}")).is(200);
         assert_eq!(
             uploaded.document()["digest"],
