@@ -53,7 +53,11 @@ fn the_built_ins_are_lawful() {
                 Verdict::Unchecked { reason } => panic!("{name}: {reason}"),
                 Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
             }
-            assert!(report.notes.is_empty(), "{name}: {:?}", report.notes);
+            // Sequences grow with what is inserted, and the check says so.
+            let grows = ["list", "text"].contains(name);
+            let is_expected = |note: &String| grows && note.starts_with("a state grows");
+            let notes = &report.notes;
+            assert!(notes.iter().all(is_expected), "{name}: {notes:?}");
             let usage = report.usage.expect("a sandbox meters");
             assert!(usage.fuel_peak > 0 && usage.memory_peak_bytes > 0);
         }
