@@ -303,10 +303,12 @@ impl Raft {
     }
 
     /// Stands for election at once, unless there is a leader: for the first preferred owner when a
-    /// group was founded.
+    /// group was founded. A candidate goes on as it is: starting over would throw away the votes that
+    /// are on their way.
     pub fn campaign(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
-        if self.leader().is_none() && self.may_stand() {
+        let stands = matches!(self.role, Role::Candidate { .. });
+        if self.leader().is_none() && self.may_stand() && !stands {
             self.try_election(deeds);
             self.settle(deeds);
         }

@@ -12,6 +12,7 @@ use super::super::super::request::{Item, Verdict};
 use super::super::super::sabotage::{self, Variant};
 use super::super::{Event, Groups};
 use super::clients::key;
+use super::seeds;
 use super::world::{Plan, World};
 
 /// Three nodes that hold one group, led by the first.
@@ -176,6 +177,40 @@ fn a_planned_stop_costs_next_to_nothing() {
     assert!(!leads(&world, 0));
     let stopping = world.nodes[0].groups.as_ref();
     assert!(stopping.is_some_and(Groups::may_stop));
+}
+
+/// The leader's node stops, and starts again, one after the other as in an upgrade. A client writes at
+/// another node all the while.
+#[test]
+fn no_write_waits_long_while_leaders_stop_in_turn() {
+    for seed in seeds() {
+        let plan = Plan {
+            partitions: 1,
+            ..Plan::CALM
+        };
+        let mut world = World::new(plan, seed);
+        assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
+        for turn in 0..6 {
+            let leader = (0..3).find(|node| leads(&world, *node)).expect("one leads");
+            let other = (leader + 1 + world.dice.below(2) as usize) % 3;
+            let write_for = |world: &mut World, for_ms: u64| {
+                let until_ms = world.now_ms + for_ms;
+                while world.now_ms < until_ms {
+                    let before_ms = world.now_ms;
+                    assert!(is_done(&ask(world, other, &put("more"), 5_000)));
+                    let took_ms = world.now_ms - before_ms;
+                    assert!(took_ms < 300, "seed {seed}, turn {turn}: {took_ms} ms");
+                }
+            };
+            world.step(leader, Event::Stopping);
+            write_for(&mut world, 500);
+            assert!(!leads(&world, leader), "seed {seed}, turn {turn}");
+            world.crash(leader);
+            write_for(&mut world, 500);
+            world.start(leader);
+            write_for(&mut world, 300);
+        }
+    }
 }
 
 #[test]
