@@ -54,7 +54,7 @@ class Day:
         add("kinfold_quorums_total", lambda at: int(at > 30), outcome="unmet")
         add("kinfold_requests_total", lambda at: 6000 * at, kind="get", status="200", code="")
         add("kinfold_requests_total", lambda at: int(at > 40), kind="get", status="503", code="overloaded")
-        for failure in ("store_failures", "trees_corrected", "log_lines_dropped"):
+        for failure in ("store_failures", "trees_corrected", "strict_rows_differing", "log_lines_dropped"):
             add(f"kinfold_{failure}_total", 0)
         add("kinfold_disk_free_bytes", 60e9)
         add("kinfold_disk_size_bytes", 100e9)
@@ -188,6 +188,11 @@ def a_node_is_overloaded(day):
 @case(65, "StoreFails instance=b")
 def a_disk_fails(day):
     day.set("kinfold_store_failures_total", lambda at: at + 1, instance="b")
+
+
+@case(90, "CopiesDiffer instance=a")
+def a_strict_row_is_missing_on_one_node(day):
+    day.set("kinfold_strict_rows_differing_total", 1, instance="a")
 
 
 @case(90, "RowsWereDamaged instance=b")

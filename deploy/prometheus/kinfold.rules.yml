@@ -91,6 +91,13 @@ groups:
           severity: page
         annotations:
           summary: "{{ $labels.instance }}: requests to the store fail"
+      - alert: KinfoldCopiesDiffer
+        expr: "increase(kinfold_strict_rows_differing_total[1h]) > 0"
+        for: 0m
+        labels:
+          severity: page
+        annotations:
+          summary: "{{ $labels.instance }} found copies of strict items that differ; its log names them"
       - alert: KinfoldRowsWereDamaged
         expr: "increase(kinfold_trees_corrected_total[1h]) > 0"
         for: 0m

@@ -175,6 +175,8 @@ pub enum Variant {
     OlderPageTaken,
     /// A damaged row is replaced by an older one.
     MendedByOlder,
+    /// The audit compares rows that were written after the entry that it picked.
+    AuditForgetsWrites,
     /// A member that copies items keeps those that it had before.
     OldItemsStay,
     /// A member that copies items leaves the remembered answers behind.

@@ -113,6 +113,8 @@ counters! {
             "How long ago the first of the waiting items expired";
         Gauge groups_without_leader, "kinfold_groups_without_leader",
             "Partitions of strict tables that this node holds and nobody can use";
+        Counter strict_rows_differing, "kinfold_strict_rows_differing",
+            "Rows of strict tables that another node was found to have differently, or not at all";
         Gauge requests_in_hand, "kinfold_coordinated_in_flight",
             "Requests that this node coordinates now";
     }

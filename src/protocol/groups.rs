@@ -374,6 +374,11 @@ impl Strict {
         groups.map_or(0, |groups| groups.without_leader() as u64)
     }
 
+    /// How often a row was found that another member does not have as this node has it.
+    pub fn rows_differing(&self) -> u64 {
+        self.groups.as_deref().map_or(0, Groups::rows_differing)
+    }
+
     /// The node that leads a partition, as far as this one knows.
     pub fn leader(&self, partition: Partition) -> Option<NodeId> {
         self.groups.as_ref()?.leader(partition)

@@ -161,6 +161,7 @@ impl Machine {
                 false => 0,
             },
             requests_in_hand: self.items.len() as u64,
+            strict_rows_differing: self.strict.rows_differing(),
             groups_without_leader: self.strict.without_leader(),
             ..self.desk.counters
         }

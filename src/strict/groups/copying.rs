@@ -34,7 +34,7 @@ use super::shell::{Job, Shell, Work};
 /// few enough that their pages do not fill the disks' queues.
 pub(super) const AT_ONCE: usize = 8;
 /// How many bytes of items a page has: some milliseconds of a disk or a network.
-const PAGE_BYTES: usize = 256 << 10;
+pub(super) const PAGE_BYTES: usize = 256 << 10;
 /// How many items are let go at a time.
 const KEYS: usize = 500;
 /// How many bytes of entries may wait for a page. If there are more, they are applied, and the page
@@ -223,7 +223,11 @@ impl Group {
                     shell.store(page, Job::Page { group, to, number });
                 }
             }
-            Talk::Page { number, page } => self.on_page(shell, number, *page),
+            Talk::Page { number, page } => {
+                if let Some(page) = self.take_audited(from, number, *page) {
+                    self.on_page(shell, number, page);
+                }
+            }
             Talk::AskRow {
                 number,
                 key,

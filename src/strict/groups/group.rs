@@ -9,6 +9,7 @@ use super::super::raft::{self, Deed, Raft};
 use super::super::request::Version;
 use super::super::storage::{Commit, Ended, Followings, Lack, Saved, StrictReply, StrictRequest};
 use super::Reply;
+use super::audit::Comparison;
 use super::claims::Claims;
 use super::copying::Copying;
 use super::deriving::Deriving;
@@ -79,6 +80,8 @@ pub(super) struct Group {
     pub copying: Option<Box<Copying>>,
     /// Rows that cannot be read, if there are any.
     pub mending: Option<Box<Mending>>,
+    /// The page that the audit compares, if it is one of this group.
+    pub comparison: Option<Box<Comparison>>,
     /// When this member last gave up its leadership because it cannot mend a row.
     pub lame_ms: Option<u64>,
     /// Whether this member lets go of the group, and must not say anything more.
@@ -141,6 +144,7 @@ impl Group {
             stored: saved.applied,
             copying: (saved.lack.clone()).map(|lack| Copying::new(lack, saved.applied.0)),
             mending: None,
+            comparison: None,
             lame_ms: None,
             leaves: false,
             followed: saved.followed.keys().copied().collect(),
@@ -261,8 +265,12 @@ impl Group {
         };
         self.committed = last.index;
         for entry in &entries {
+            if let Some(comparison) = &mut self.comparison {
+                comparison.note(entry);
+            }
             match &entry.command {
                 Command::Write(_) | Command::Together(_) => {
+                    shell.written_ms = Some(shell.now_ms());
                     for write in entry.command.writes() {
                         (write.remembered().iter()).for_each(|answer| self.remembered.add(answer));
                         if let Some(mending) = &mut self.mending {
@@ -330,6 +338,8 @@ impl Group {
         if self.deriving.may_have_letters() {
             self.post.on_letters(shell.now_ms());
         }
+        // A member that lacked items may give the leadership back to a node that stops.
+        let is_back = shell.stops && !self.leads;
         if self.leads {
             // Nobody took over the leadership that this member offered.
             self.waits.renew();
@@ -340,6 +350,9 @@ impl Group {
             self.steady.lead(shell.now_ms());
         }
         self.serve_parked(shell);
+        if is_back {
+            self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+        }
     }
 
     /// Another member leads, or none that is known. What was under way here is not answered: whoever

@@ -21,6 +21,7 @@
 //! | `copying.rs` | how a member gets a group's items from another one |
 //! | `mending.rs` | how it gets back rows that it cannot read |
 //! | `scrub.rs` | finds such rows before a client does |
+//! | `audit.rs` | compares the rows of members |
 //! | `founding.rs`, `begin.rs` | the decision that founds all groups, and what comes of it |
 //! | `operating.rs` | operations, which the table's data type carries out |
 //! | `ends.rs` | items that end |
@@ -46,6 +47,7 @@
 
 mod absent;
 mod asking;
+mod audit;
 mod begin;
 mod claims;
 mod clocks;
@@ -89,6 +91,7 @@ use super::request::{Refusal, Request, Response};
 use super::storage::{Kept, Saved, StrictReply, StrictRequest};
 use super::time::Now;
 use asking::Asking;
+use audit::Audit;
 use begin::Stranger;
 use clocks::Clocks;
 use dropping::Drops;
@@ -204,6 +207,7 @@ pub struct Groups {
     transacting: Transacting,
     looks: Looks,
     scrub: Scrub,
+    audit: Audit,
     /// The groups that a stopping node led, each with its reign.
     handed_over: Option<Vec<(Partition, u64)>>,
     /// How many bytes of remembered answers this node keeps, and when it counts them again.
@@ -251,6 +255,7 @@ impl Groups {
             transacting: Transacting::default(),
             looks: Looks::default(),
             scrub: Scrub::default(),
+            audit: Audit::default(),
             handed_over: None,
             max_answer_bytes: remembered::MAX_BYTES,
             look_at_answers_ms: 0,
@@ -535,6 +540,7 @@ impl Groups {
         self.attend_transactions();
         self.sweep();
         self.scrub();
+        self.audit();
         self.go_on_dropping();
         self.bound_answers();
         self.end_look();

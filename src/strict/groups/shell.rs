@@ -155,6 +155,8 @@ pub(super) enum Job {
     Ends,
     /// The node looks for damage in rows that no client has asked for.
     Scrub(Partition),
+    /// A leader reads a page for the audit, under this number.
+    Audit(Partition, u64),
     /// A data type carries out an operation on an item of this version.
     Run {
         reign: u64,
@@ -235,6 +237,8 @@ pub(super) struct Shell {
     pub copying: BTreeSet<Partition>,
     /// The groups that this node has let go of in this step.
     pub left: Vec<Partition>,
+    /// When one of the groups last committed a write.
+    pub written_ms: Option<u64>,
     /// Whether the node is about to stop.
     pub stops: bool,
     /// Whether groups may have other members than the layout wants.
@@ -278,6 +282,7 @@ impl Shell {
             down: BTreeSet::new(),
             copying: BTreeSet::new(),
             left: Vec::new(),
+            written_ms: None,
             stops: false,
             compare_members: true,
             refused: BTreeSet::new(),

@@ -137,6 +137,7 @@ impl Groups {
             Job::Clean => self.on_cleaned(reply),
             Job::Ends => self.on_ends(reply),
             Job::Scrub(partition) => self.on_scrubbed(partition, reply),
+            Job::Audit(partition, number) => self.on_audited((partition, number), reply),
             // These come as an event of their own.
             Job::Run { .. } | Job::Errand(..) => {}
             Job::Entries { group, from } => self.on_entries(group, from, reply),

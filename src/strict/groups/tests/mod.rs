@@ -3,6 +3,7 @@
 use std::panic::catch_unwind;
 
 mod absent;
+mod audit;
 mod clients;
 mod damage;
 mod derived;

@@ -175,6 +175,8 @@ pub struct World {
     pub responses: BTreeMap<u64, Response>,
     pub messages: u64,
     pub faults: Vec<String>,
+    /// Whether the test has made copies differ. Else no node may report that they do.
+    pub may_differ: bool,
     pub trace: Option<Vec<String>>,
 }
 
@@ -207,6 +209,7 @@ impl World {
             responses: BTreeMap::new(),
             messages: 0,
             faults: Vec::new(),
+            may_differ: false,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
         };
         for node in 0..plan.nodes {
@@ -254,7 +257,8 @@ impl World {
         let now = self.now(node);
         let mut dice = Dice(self.dice.roll());
         let kept = self.nodes[node].store.kept();
-        let groups = Groups::new(id(node), kept, now, Box::new(move || dice.roll()));
+        let mut groups = Groups::new(id(node), kept, now, Box::new(move || dice.roll()));
+        groups.audit.every_ms = 100;
         self.nodes[node].groups = Some(groups);
         self.nodes[node].process += 1;
         self.nodes[node].suspects.clear();
@@ -326,6 +330,7 @@ impl World {
                 Effect::Respond { request, response } => self.on_response(request, response),
                 Effect::Fault { text } => {
                     self.tell(|| format!("node {node} reports: {text}"));
+                    assert!(self.may_differ || !text.contains("items differ"), "{text}");
                     self.faults.push(text);
                 }
             }
