@@ -233,8 +233,10 @@ impl Subject for Module<'_> {
         })
     }
 
-    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
-        self.sandbox.calls_equal(self.loaded, one, other)
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, kinfold_laws::Failure> {
+        is_wanted()?;
+        let said = self.sandbox.calls_equal(self.loaded, one, other);
+        said.map_err(failure)
     }
 
     fn usage(&self) -> Option<Usage> {

@@ -143,7 +143,7 @@ impl Subject for Counted<'_> {
         view
     }
 
-    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         self.subject.calls_equal(one, other)
     }
 
@@ -320,7 +320,8 @@ impl Search<'_> {
     /// Whether the subject sees no difference in meaning between values that differ in their bytes.
     fn calls_all_equal(&self, values: &[Vec<u8>]) -> bool {
         let mut others = values.iter().filter(|it| **it != values[0]).peekable();
-        others.peek().is_some() && others.all(|it| self.subject.calls_equal(&values[0], it))
+        let is_equal = |other: &Vec<u8>| self.subject.calls_equal(&values[0], other) == Ok(true);
+        others.peek().is_some() && others.all(is_equal)
     }
 
     fn violated(&self, case: Case, finding: Finding, seed: u64) -> Verdict {

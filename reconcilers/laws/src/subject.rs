@@ -155,9 +155,9 @@ pub trait Subject {
     }
 
     /// Whether it says that two values, whose bytes differ, mean the same.
-    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         let _unused = (one, other);
-        false
+        Ok(false)
     }
 
     /// What the calls have used so far; none when nothing is metered.
@@ -172,12 +172,20 @@ pub trait Subject {
 }
 
 /// Whether two values are the same for the laws: in their bytes, or in their meaning. The subject has to
-/// say that both ways, and to show clients the same of two such states.
+/// say that both ways, and to show clients the same of two such states. A call that the host could not make
+/// shows no difference.
 pub(crate) fn is_same(subject: &dyn Subject, one: Option<&[u8]>, other: Option<&[u8]>) -> bool {
+    let may_be_equal = |one, other| {
+        let said = subject.calls_equal(one, other);
+        matches!(said, Ok(true) | Err(Failure::Unavailable(_)))
+    };
     let means_the_same = |(one, other)| {
-        let looks_alike = || subject.render(one) == subject.render(other);
-        subject.calls_equal(one, other)
-            && subject.calls_equal(other, one)
+        let looks_alike = || match (subject.render(one), subject.render(other)) {
+            (Err(Failure::Unavailable(_)), _) | (_, Err(Failure::Unavailable(_))) => true,
+            (one, other) => one == other,
+        };
+        may_be_equal(one, other)
+            && may_be_equal(other, one)
             && (!subject.kind().takes_operations() || looks_alike())
     };
     one == other || one.zip(other).is_some_and(means_the_same)

@@ -1,6 +1,8 @@
 //! The check rejects bad modules and passes good ones.
 
+use std::cell::Cell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use super::*;
 use crate::registry::built_ins;
@@ -80,4 +82,21 @@ fn a_module_that_strings_values_together_is_caught_and_told_plainly() {
     // The seed finds the same counterexample again.
     let again = report(MISBEHAVE, 42, found.case + 1).verdict;
     assert_eq!(again, Verdict::Violated(found));
+}
+
+/// On a busy machine the time of a check ends anywhere, also between a fold and the question what it means.
+#[test]
+fn a_check_that_is_cut_short_blames_no_lawful_module() {
+    let unsorted = include_bytes!("../../../reconcilers/prebuilt/test/unsorted.wasm");
+    let ready = Ready::new(unsorted, SandboxLimits::default().fuel);
+    for last_look in (1..600).step_by(7) {
+        let looks = Cell::new(0);
+        let is_wanted = move || looks.replace(looks.get() + 1) < last_look;
+        let report = patience::while_wanted(Duration::MAX, is_wanted, || ready.report(1, 100));
+        match report.verdict {
+            Verdict::Violated(found) => panic!("after {last_look} calls: {found}"),
+            Verdict::Unchecked { reason } => assert!(!reason.contains("calls all"), "{reason}"),
+            Verdict::NoCounterexample { .. } => {}
+        }
+    }
 }

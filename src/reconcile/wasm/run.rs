@@ -437,10 +437,13 @@ impl Sandbox {
         Ok(state.into())
     }
 
-    /// Whether the module says that two values mean the same. One that fails to answer does not.
-    pub fn calls_equal(&self, loaded: &Loaded, one: &[u8], other: &[u8]) -> bool {
-        let ask = |index| self.call(loaded, index, (one, other), OUTPUT_OVERHEAD_BYTES);
-        matches!(loaded.exports.equal.map(ask), Some(Ok((true,))))
+    /// Whether the module says that two values mean the same. One without `meaning` does not.
+    pub fn calls_equal(&self, loaded: &Loaded, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
+        let Some(index) = loaded.exports.equal else {
+            return Ok(false);
+        };
+        let (is_equal,) = self.call(loaded, index, (one, other), OUTPUT_OVERHEAD_BYTES)?;
+        Ok(is_equal)
     }
 
     /// Renders a state for a client.

@@ -397,7 +397,9 @@ fn is_own(
         return Ok(());
     };
     match sandbox.fold(loaded, call, std::slice::from_ref(sibling))? {
-        Outcome::Merged(it) if it == state[..] || sandbox.calls_equal(loaded, &it, state) => Ok(()),
+        Outcome::Merged(it) if it == state[..] || sandbox.calls_equal(loaded, &it, state)? => {
+            Ok(())
+        }
         _ => Err(Failure::Refused(
             "another version left this state".to_owned(),
         )),

@@ -87,7 +87,7 @@ impl Guest for Sandboxed {
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
-        self.sandbox.calls_equal(&self.loaded, one, other)
+        matches!(self.sandbox.calls_equal(&self.loaded, one, other), Ok(true))
     }
 }
 

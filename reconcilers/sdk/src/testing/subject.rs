@@ -140,8 +140,8 @@ impl<M: Reconciler> Subject for Merge<M> {
         folded(M::fold, item, siblings)
     }
 
-    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
-        asked(self.0, one, other)
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
+        Ok(asked(self.0, one, other))
     }
 }
 
@@ -161,8 +161,8 @@ impl<D: DataType> Subject for Type<D> {
         folded(D::fold, item, siblings)
     }
 
-    fn calls_equal(&self, one: &[u8], other: &[u8]) -> bool {
-        asked(self.1, one, other)
+    fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
+        Ok(asked(self.1, one, other))
     }
 
     fn apply(
