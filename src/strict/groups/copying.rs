@@ -68,7 +68,9 @@ pub(super) struct Copying {
     is_blank: bool,
     /// Whether the store had applied all that it got when it was asked what is left.
     is_settled: bool,
-    /// Where the answers of the present source go on.
+    /// The member that is asked for pages for as long as it answers.
+    source: Option<NodeId>,
+    /// Where the answers of that member go on: each store counts them in its own way.
     answers_after: u128,
     step: Step,
     due_ms: u64,
@@ -98,6 +100,7 @@ impl Copying {
             lack: Some(lack),
             is_blank: false,
             is_settled: false,
+            source: None,
             answers_after: 0,
             step: Step::Pause,
             due_ms: 0,
@@ -300,7 +303,7 @@ impl Group {
         if let Step::Page(_) = copying.step {
             // The member that was asked is silent, so groups that wait for their turn go first.
             copying.vain += 1;
-            copying.answers_after = 0;
+            copying.source = None;
             shell.copying.remove(&self.id);
             return copying.pause(shell, 2 * PAUSE_MS);
         }
@@ -398,7 +401,10 @@ impl Group {
             return;
         };
         copying.lacks_log = keeps_log;
-        let Some(source) = source else {
+        if copying.source.is_none_or(|node| shell.down.contains(&node)) {
+            (copying.source, copying.answers_after) = (source, 0);
+        }
+        let Some(source) = copying.source else {
             shell.copying.remove(&self.id);
             return copying.pause(shell, PATIENCE_MS);
         };

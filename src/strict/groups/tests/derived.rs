@@ -257,7 +257,8 @@ fn play(plan: Plan, seed: u64) -> Result<World, String> {
 
 #[test]
 fn histories_and_indexes_miss_nothing() {
-    for seed in seeds() {
+    // In run 549 two members copy from the third, and one of the two leads.
+    for seed in seeds().chain([549]) {
         let plan = Plan {
             nodes: 3 + (seed % 3) as usize,
             moves: seed % 2 == 0,

@@ -88,11 +88,12 @@ fn three_nodes_agree_and_are_quiet_afterwards() {
     assert_eq!(world.messages, messages, "quiet groups send nothing");
 }
 
-/// The runs that a test tries. `KINFOLD_RUNS=1000` asks for more, and `KINFOLD_SEED=27` for one.
+/// The runs that a test tries. `KINFOLD_RUNS=1000` asks for more, `KINFOLD_SEED=27` for one, and both
+/// for so many from that one on.
 fn seeds() -> std::ops::Range<u64> {
     let asked = |name| std::env::var(name).ok()?.parse().ok();
     match asked("KINFOLD_SEED") {
-        Some(seed) => seed..seed + 1,
+        Some(seed) => seed..seed + asked("KINFOLD_RUNS").unwrap_or(1),
         None => 0..asked("KINFOLD_RUNS").unwrap_or(20),
     }
 }

@@ -14,7 +14,9 @@ use super::{is_found, play, seeds};
 impl World {
     /// Other nodes should hold the partitions. They hear of it one after the other.
     pub fn lay_out(&mut self) {
-        let least = if self.plan.losses { 3 } else { 1 };
+        // What is lost or rots in the only copy cannot be mended.
+        let is_harmed = self.plan.losses || self.plan.rots;
+        let least = if is_harmed { 3 } else { 1 };
         let count = self.dice.between(least, self.plan.nodes as u64) as usize;
         let first = self.dice.below(self.plan.nodes as u64) as usize;
         let nodes = (0..self.plan.nodes).cycle();

@@ -180,7 +180,7 @@ impl Store {
             }
             StrictRequest::Page { group, from, .. } => {
                 let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let page = copy.page(from);
+                let page = copy.page(from, self.life);
                 if page.items.iter().any(|(key, _)| copy.damaged.contains(key)) {
                     return Ok(StrictReply::Unreadable("a row of a page".into()));
                 }
@@ -272,8 +272,8 @@ impl Copy {
         }
     }
 
-    /// A page has one item, or some answers.
-    fn page(&self, from: &Mark) -> Page {
+    /// A page has one item, or some answers. Each life of a store has these in an order of its own.
+    fn page(&self, from: &Mark, life: u64) -> Page {
         let mut page = Page {
             state: State {
                 members: self.members.clone(),
@@ -305,10 +305,13 @@ impl Copy {
             }
             Mark::State => {}
             Mark::Answers { after } => {
-                let number = |name: &Name| u128::from_be_bytes(name.0);
-                let rest = self.answers.iter();
-                let rest = rest.filter(|(name, _)| number(name) > *after).take(100);
-                page.answers.extend(rest.map(|(_, answer)| answer.clone()));
+                let number = |name: &Name| {
+                    u128::from_be_bytes(name.0) ^ (u128::from(life) << 64 | u128::from(life))
+                };
+                let rest = self.answers.values();
+                let mut rest: Vec<&Answer> = rest.filter(|it| number(&it.name) > *after).collect();
+                rest.sort_by_key(|it| number(&it.name));
+                page.answers.extend(rest.into_iter().take(100).cloned());
                 page.notes = self.notes.all();
                 let last = page.answers.last();
                 page.next = last.map(|last| Mark::Answers {
