@@ -407,6 +407,8 @@ fn a_node_leaves_is_gone_and_comes_back_empty() {
         cluster.at(key % 4).put(&path, format!("v{key}")).is(204);
     }
     let d = &cluster.nodes[3];
+    // As behind a load balancer.
+    printed(&kinfold(&d.endpoint(), &["drain"]), 0);
     let said = printed(&kinfold(&d.endpoint(), &["leave"]), 0);
     assert!(said.contains("d is leaving"), "{said}");
     wait_members(&cluster, &["a", "b", "c"]);

@@ -25,11 +25,13 @@ impl Node {
         if self.stops_soon.load(Ordering::Relaxed) {
             return Err("it is shutting down".to_owned());
         }
+        // This comes first: an operator who drained a node before it left waits to hear that it may stop.
+        self.fitness()?;
         if self.is_drained.load(Ordering::Relaxed) {
             let reason = "it was drained: `kinfold cluster drain --end` has clients come again";
             return Err(reason.to_owned());
         }
-        self.fitness()
+        Ok(())
     }
 
     /// Does the same, but leaves out what operators decided.
