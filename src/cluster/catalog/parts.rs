@@ -48,8 +48,10 @@ impl Catalog {
         // The digests cover a format that all members know, or the members would never agree.
         let version = self.oldest.max(SINCE);
         let tables = self.tables.iter().map(|(name, entry)| {
-            let bytes = format::encode(entry.entry(), version).unwrap_or_default();
-            (id(TABLE, name), short(&bytes))
+            entry.digest(version, || {
+                let bytes = format::encode(entry.entry(), version).unwrap_or_default();
+                (id(TABLE, name), short(&bytes))
+            })
         });
         let reconcilers = self.reconcilers.iter().filter_map(|(name, register)| {
             let known = (register.as_known_to(version)?, self.histories.get(name));

@@ -1,9 +1,11 @@
 //! A table as the catalog holds it: the entry that travels, and the definition that follows from
 //! its settings.
 
-use std::sync::Arc;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
 
 use super::entry::Entry;
+use super::parts::PartDigest;
 use super::table_spec;
 use super::{Births, Digest, TableDefinition};
 use crate::format;
@@ -12,11 +14,36 @@ use crate::format;
 const NAME_A_MODULE: [&str; 2] = ["reconciler", "reconciler_digest"];
 
 /// An entry and its meaning. The definition follows from the entry, and never changes without it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct TableEntry {
+///
+/// Copies of a catalog share their tables, and each table keeps its digest. Otherwise every change of one
+/// table would copy and hash all others several times.
+#[derive(Clone, PartialEq, Eq)]
+pub struct TableEntry(Arc<Shared>);
+
+#[derive(Clone)]
+struct Shared {
     entry: Entry,
     /// None: deleted.
     definition: Option<TableDefinition>,
+    /// The digest that was asked for first, with the format version that it covers.
+    digest: OnceLock<(u32, PartDigest)>,
+}
+
+impl PartialEq for Shared {
+    fn eq(&self, other: &Self) -> bool {
+        self.entry == other.entry && self.definition == other.definition
+    }
+}
+
+impl Eq for Shared {}
+
+impl fmt::Debug for TableEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("TableEntry")
+            .field("entry", &self.0.entry)
+            .field("definition", &self.0.definition)
+            .finish()
+    }
 }
 
 impl TableEntry {
@@ -29,22 +56,47 @@ impl TableEntry {
         });
         let mut entry = Entry::new(generation, version, values);
         entry.settings = entry.settings.filter(|_| definition.is_some());
-        TableEntry { entry, definition }
+        TableEntry::of(entry, definition)
+    }
+
+    fn of(entry: Entry, definition: Option<TableDefinition>) -> Self {
+        let digest = OnceLock::new();
+        TableEntry(Arc::new(Shared {
+            entry,
+            definition,
+            digest,
+        }))
+    }
+
+    /// The only way to change a table: other catalogs keep what they have, and the digest is made anew.
+    fn edit(&mut self) -> &mut Shared {
+        let shared = Arc::make_mut(&mut self.0);
+        shared.digest.take();
+        shared
+    }
+
+    /// The table's digest in this format version, which `make` gives if it is not known.
+    pub(super) fn digest(&self, version: u32, make: impl Fn() -> PartDigest) -> PartDigest {
+        match self.0.digest.get_or_init(|| (version, make())) {
+            (covered, digest) if *covered == version => *digest,
+            _ => make(),
+        }
     }
 
     pub(crate) fn entry(&self) -> &Entry {
-        &self.entry
+        &self.0.entry
     }
 
     pub(crate) fn definition(&self) -> Option<&TableDefinition> {
-        self.definition.as_ref()
+        self.0.definition.as_ref()
     }
 
     /// Changes only the settings in which the definition differs from the one that was `seen`, or
     /// from the present one if none is given.
     pub(super) fn set(&mut self, seen: Option<&TableDefinition>, definition: &TableDefinition) {
+        let table = self.edit();
         let mut values = table_spec::to_values(definition);
-        if let (Some(known), Some(settings)) = (&self.definition, &mut self.entry.settings) {
+        if let (Some(known), Some(settings)) = (&table.definition, &mut table.entry.settings) {
             let before = table_spec::to_values(seen.unwrap_or(known));
             let is_new = |value: &NamedValue| !before.contains(value);
             // A digest belongs to a certain reconciler, so a change of either setting sets both.
@@ -55,33 +107,38 @@ impl TableEntry {
             }
             values.retain(|value| is_new(value) || (module && of_module(value)));
         }
-        let before = self.definition.take();
-        let births = before.as_ref().and_then(|it| Births::of(&self.entry, it));
-        self.entry.change(values);
-        self.definition = self.entry.settings.as_ref().map(table_spec::from_settings);
-        if let (Some(before), Some(now)) = (&before, &self.definition) {
+        let before = table.definition.take();
+        let births = before.as_ref().and_then(|it| Births::of(&table.entry, it));
+        table.entry.change(values);
+        table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
+        if let (Some(before), Some(now)) = (&before, &table.definition) {
             births
                 .unwrap_or_default()
-                .note(&mut self.entry, before, now);
+                .note(&mut table.entry, before, now);
         }
     }
 
     /// Keeps only the settings that are `known`: the sender of the entry could not set the others.
     pub(crate) fn keep(&mut self, known: impl Fn(&str) -> bool) {
-        if let Some(settings) = &mut self.entry.settings {
+        if let Some(settings) = &mut self.edit().entry.settings {
             settings.retain(|name, _| known(name));
         }
     }
 
     pub(super) fn delete(&mut self) -> bool {
-        self.definition = None;
-        self.entry.delete()
+        let table = self.edit();
+        table.definition = None;
+        table.entry.delete()
     }
 
     pub(super) fn merge(&mut self, other: &TableEntry) -> bool {
-        let changed = self.entry.merge(&other.entry);
+        if self == other {
+            return false;
+        }
+        let table = self.edit();
+        let changed = table.entry.merge(&other.0.entry);
         if changed {
-            self.definition = self.entry.settings.as_ref().map(table_spec::from_settings);
+            table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
         }
         changed
     }
@@ -90,7 +147,7 @@ impl TableEntry {
 impl From<Entry> for TableEntry {
     fn from(entry: Entry) -> Self {
         let definition = entry.settings.as_ref().map(table_spec::from_settings);
-        TableEntry { entry, definition }
+        TableEntry::of(entry, definition)
     }
 }
 

@@ -413,3 +413,30 @@ fn an_uploaded_module_keeps_the_name_of_a_built_in_one_until_it_is_deleted() {
     elsewhere.merge(&catalog);
     assert_eq!(current(&elsewhere), current(&catalog));
 }
+
+#[test]
+fn a_copy_of_a_catalog_keeps_its_tables_and_no_digest_outlives_a_change() {
+    let read_anew = |catalog: &Catalog| -> Catalog {
+        let bytes = format::encode(catalog, format::NEWEST).expect("the newest has everything");
+        format::decode(&bytes, format::NEWEST).expect("it was just written")
+    };
+    let mut catalog = Catalog::default();
+    catalog.set_table("carts", definition(3));
+    let mut elsewhere = catalog.clone();
+    elsewhere.set_table("carts", definition(4));
+    let changes: [&dyn Fn(&mut Catalog); 3] = [
+        &|catalog| assert!(catalog.merge(&elsewhere)),
+        &|catalog| catalog.set_table("carts", definition(5)),
+        &|catalog| assert!(catalog.delete_table("carts")),
+    ];
+    for (keeps_copy, mut catalog) in [(true, read_anew(&catalog)), (false, read_anew(&catalog))] {
+        for change in changes {
+            let before = catalog.part_digests();
+            let copy = keeps_copy.then(|| catalog.clone());
+            change(&mut catalog);
+            assert_ne!(catalog.part_digests(), before);
+            assert_eq!(catalog.part_digests(), read_anew(&catalog).part_digests());
+            assert!(copy.is_none_or(|copy| read_anew(&copy).part_digests() == before));
+        }
+    }
+}

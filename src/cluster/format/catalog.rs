@@ -100,7 +100,9 @@ impl Serialize for Catalog {
             .serialize(serializer);
         }
         if self.oldest > super::FIRST {
+            // The writer throws these bytes away, so the tables need not be laid out.
             super::lacks(self.oldest);
+            return serializer.serialize_unit();
         }
         Catalog3 {
             tables: tables.map(|(name, table)| (name, table.into())).collect(),

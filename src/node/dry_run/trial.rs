@@ -237,6 +237,10 @@ impl Node {
 impl Change {
     /// The tables that a change of the catalog would alter.
     fn of(catalog: &Catalog, change: &CatalogChange, stamp: &Stamp) -> Vec<Self> {
+        if matches!(change, CatalogChange::SetTable { name, .. } if catalog.table(name).is_none()) {
+            // A new table has no items, and changes no other one.
+            return Vec::new();
+        }
         let mut after = catalog.clone();
         if after.apply(change, stamp).is_err() {
             // The caller that makes the change is told why it is refused.
