@@ -23,8 +23,8 @@ use super::group::Group;
 use super::messages::Talk;
 use super::shell::{Job, Shell};
 
-/// The time from one page to the next, in milliseconds. A page costs each member some milliseconds, so
-/// the audit takes about a thousandth of a core.
+/// The time from one page to the next, in milliseconds. Each member reads the page and sends it, which
+/// should be little beside what clients ask in that time.
 const EVERY_MS: u64 = 10_000;
 /// How long members get to apply the entry that was picked, and then to answer, in milliseconds: a beat
 /// of the leader and a commit of their stores, with room to spare.
