@@ -131,7 +131,8 @@ impl Context {
         other.seen.iter().all(|(actor, theirs)| {
             let mine = self.seen.get(actor);
             if *actor != dot.actor {
-                return mine.is_some_and(|mine| mine.covers_all(theirs));
+                // A key names no version, and later ones may have taken its place here.
+                return mine.map_or(is_key(*actor), |mine| mine.covers_all(theirs));
             }
             let mut mine = mine.cloned().unwrap_or_default();
             mine.add(dot.counter);

@@ -16,6 +16,11 @@
 //! operation, a replica drops the older one if it has seen everything else that this state holds.
 //! (The newer one always stays: a module may have dropped what its node counted in the older one.)
 //!
+//! A module that knows operations by name joins both states itself, and may then rely on either, so
+//! neither is dropped. But a deletion leaves no state that could know the name. So such a version has
+//! the key's [mark](Once::mark), and goes when it meets a deletion that has seen another attempt and
+//! everything else that the version holds.
+//!
 //! Not promised: that such an operation counts once if its key was forgotten meanwhile, if the
 //! owner that comes back brings something else that no other node had heard of, or if its clock was
 //! ahead by more than the time after which the client asked the next one. Nor anything while a node
@@ -40,6 +45,9 @@ pub const KEPT_US: u64 = 24 * 3600 * 1_000_000;
 
 /// The lowest counter of a key's dot, so that it does not count as the first of a sequence.
 const LOWEST: u64 = 2;
+
+/// The counter of a key's mark, which no context covers.
+const MARK: u64 = LOWEST - 1;
 
 /// Short hashes of a write's key and of its request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -109,6 +117,14 @@ impl Once {
         }
     }
 
+    /// What the version stands for that an operation made which its module knows by name.
+    pub fn mark(self) -> Dot {
+        Dot {
+            actor: self.actor(),
+            counter: MARK,
+        }
+    }
+
     /// Whether this context knows the key, with any request.
     pub fn is_known(self, seen: &Context) -> bool {
         seen.highest(self.actor()) > 0
@@ -135,6 +151,14 @@ impl Once {
 pub fn is_key(actor: Actor) -> bool {
     actor.node == NodeId::NOBODY
 }
+
+/// Whether a dot is the [mark](Once::mark) of a key.
+pub fn is_mark(dot: Dot) -> bool {
+    is_key(dot.actor) && dot.counter == MARK
+}
+
+#[cfg(test)]
+mod deletions;
 
 #[cfg(test)]
 mod tests {

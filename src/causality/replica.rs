@@ -281,6 +281,21 @@ pub fn plan_operation(
     row
 }
 
+/// The same for an operation that the module knows by the name of this key.
+pub fn plan_named_operation(
+    mut row: Row,
+    event: (Dot, u64),
+    state: (Bytes, Arc<str>),
+    expires: Option<Expiry>,
+    once: Once,
+    max_actors: usize,
+) -> Row {
+    row.set.remember(once, event.1);
+    let mut row = plan_operation(row, event, state, expires, None, max_actors);
+    row.set.mark(event.0, once);
+    row
+}
+
 /// Joins a row with what was made of an earlier one, which had this memory of minting.
 fn join(row: Row, minted: Option<Minted>, made: &Row, max_actors: usize) -> (Option<Row>, Outcome) {
     // Another mint of this node, or a peer that remembers one that this node forgot, may have taken

@@ -20,7 +20,7 @@ use sha2::{Digest, Sha256};
 use super::context::Context;
 use super::dot::{Actor, Dot};
 use super::expiry::{Ending, Ends, Expiry, NEVER_US};
-use super::once::{Once, is_key};
+use super::once::{Once, is_key, is_mark};
 use super::sabotage::{Variant, broken};
 use super::sorted::SortedMap;
 
@@ -36,7 +36,8 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
     pub written_at_us: u64,
     /// For a version that a fold made: the greatest dot of its latest inputs. The version keeps
     /// this dot when it is folded again, so that the grouping changes nothing. For a client's write
-    /// with a key: the key's dot (`once.rs`). For an operation with a key: the version's own dot.
+    /// with a key: the key's dot (`once.rs`). For an operation with a key: the key's mark if the
+    /// module knows the operation by name, else the version's own dot.
     pub stands_for: Option<Dot>,
     /// When the value ends, if it has an end, or a version before it had one.
     #[serde(
@@ -69,7 +70,8 @@ impl Version {
 
     /// The dot of the key that came with the client's write of this version.
     pub fn key(&self) -> Option<Dot> {
-        self.stands_for.filter(|dot| is_key(dot.actor))
+        self.stands_for
+            .filter(|dot| is_key(dot.actor) && !is_mark(*dot))
     }
 
     /// Whether a fold made this version, whose own dot is `dot`, from several.
@@ -341,6 +343,14 @@ impl SiblingSet {
         self.context.add(once.dot(), written_at_us);
     }
 
+    /// Says of a version that the operation with this key made it, and that the module knows that
+    /// operation by name.
+    pub(crate) fn mark(&mut self, dot: Dot, once: Once) {
+        if let Some(version) = self.siblings.get_mut(&dot) {
+            version.stands_for = Some(once.mark());
+        }
+    }
+
     /// Joins with another replica's state or with a delta.
     ///
     /// A version lives if both sides hold it, or if one holds it and the other has not seen it; but
@@ -391,15 +401,19 @@ impl SiblingSet {
     }
 
     /// The versions of `holder` that an operation made which this side's node carried out again
-    /// later. They go, unless they hold something else that this side has not seen.
+    /// later; if the module knows it by name, one that this side has deleted. They go, unless they
+    /// hold something else that this side has not seen.
     fn repeated_of(&self, holder: &SiblingSet) -> Vec<Dot> {
         if !self.context.has_keys() || !holder.context.has_keys() {
             return Vec::new();
         }
         let made = holder.siblings.iter().filter(|(dot, version)| {
-            let key = holder.operation_key(**dot, version);
-            key.is_some_and(|key| self.context.newest_of(key) > version.written_at_us)
-                && self.holds_all_but(**dot, holder)
+            let is_repeated = match version.stands_for.filter(|dot| is_mark(*dot)) {
+                Some(mark) => self.is_absent() && self.context.highest(mark.actor) > 0,
+                None => (holder.operation_key(**dot, version))
+                    .is_some_and(|key| self.context.newest_of(key) > version.written_at_us),
+            };
+            is_repeated && self.holds_all_but(**dot, holder)
         });
         made.map(|(dot, _)| *dot).collect()
     }

@@ -163,3 +163,45 @@ fn what_several_nodes_apart_carried_out_counts_once() {
         });
     }
 }
+
+/// The first attempt stays at a node that is cut off, while the cart is ordered elsewhere.
+#[test]
+fn a_cart_that_was_ordered_does_not_come_back() {
+    let name = "partitions::a_cart_that_was_ordered_does_not_come_back";
+    if !isolated(name, NEEDS) {
+        return;
+    }
+    let mut network = Network::new(3);
+    let cluster = network.prepare(Plan::with(TABLES));
+    start(&cluster);
+    let cart = item("carts", "ordered");
+    let add = |node: usize, query: &str, thing: &str| {
+        let path = format!("{cart}/operations?{query}");
+        let request = Request::post(&path, json!({"add": thing}).to_string());
+        cluster
+            .at(node)
+            .send(with(request, "idempotency-key", thing))
+    };
+    add(1, "w=all", "apple").is(200);
+
+    network.split(&[0]);
+    for other in [1, 2] {
+        cluster.wait_seen(0, other, false);
+        cluster.wait_seen(other, 0, false);
+    }
+    add(0, "r=1&timeout_ms=1000", "pear").is(504);
+    add(1, "r=2", "pear").is(200);
+    cluster.at(1).delete(&cart).is(204);
+
+    network.heal();
+    full_service(&cluster);
+    for node in 0..3 {
+        eventually("all nodes are read, and have no cart", || {
+            let reply = cluster.at(node).get(&format!("{cart}?r=all"));
+            match reply.status.as_u16() {
+                404 => Ok(()),
+                status => Err(format!("it is {status}")),
+            }
+        });
+    }
+}

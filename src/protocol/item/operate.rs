@@ -14,7 +14,7 @@ use super::super::expiry::{Expiry, NEVER_US};
 use super::super::io::{Io, Job};
 use super::super::message::{Ask, Refusal, Response};
 use super::super::once::{Once, Recall};
-use super::super::replica::{Row, plan_event, plan_operation};
+use super::super::replica::{Row, plan_event, plan_named_operation, plan_operation};
 use super::super::sabotage::{Variant, broken};
 use super::super::siblings::SiblingSet;
 use super::show::{STATE_TYPE, folded_expiry};
@@ -172,14 +172,12 @@ impl Items {
         };
         let max_actors = slot.table.definition.max_actors as usize;
         let state = (state, Arc::from(STATE_TYPE));
-        let mut planned = planned;
-        let mut once = slot.item.once;
-        if let (Some(named), true) = (once, slot.counts_once) {
-            // The state itself names the operation, so the version need not.
-            planned.set.remember(named, event.1);
-            once = None;
-        }
-        let row = plan_operation(planned, event, state, expires, once, max_actors);
+        let row = match slot.item.once {
+            Some(once) if slot.counts_once => {
+                plan_named_operation(planned, event, state, expires, once, max_actors)
+            }
+            once => plan_operation(planned, event, state, expires, once, max_actors),
+        };
         let response = match slot.edit().filter(|edit| edit.is_brief) {
             Some(edit) => Response::Written {
                 context: edit.context_after(event),
