@@ -12,7 +12,7 @@ use super::super::id::NodeId;
 use super::super::io::{Asked, Io};
 use super::super::message::{Ask, ItemRequest, Message, MessageId, Refusal, Response};
 use super::super::sabotage::{Variant, broken};
-use super::{Items, Origin, SlotId, Stage};
+use super::{Items, Origin, Slot, SlotId, Stage};
 
 /// How many forwarded requests this node remembers, so that it carries out only once what the
 /// network repeats. Repetitions come within milliseconds, and this number covers at least a second.
@@ -258,6 +258,28 @@ impl Items {
             // The node may have carried it out: doing it again elsewhere would make a second write.
             let unmet = Refusal::unmet(state.item.w, 0, true);
             self.refuse(io, slot, unmet);
+        }
+    }
+}
+
+impl Slot {
+    /// One node's failure must not pass for "nothing is stored" while another one may have the write.
+    pub(super) fn after_forwards(&self, response: Response) -> Response {
+        let is_awaited = matches!(self.stage, Stage::Forwarded) && !self.awaited.is_empty();
+        match response {
+            Response::Refused(refusal) if self.may_be_done || is_awaited => {
+                Response::Refused(match refusal {
+                    Refusal::QuorumUnmet { needed, got, .. } => Refusal::unmet(needed, got, true),
+                    Refusal::Overloaded
+                    | Refusal::NotReady(_)
+                    | Refusal::Storage(_)
+                    | Refusal::ReconcileFailed(_)
+                    | Refusal::Quarantined(_) => Refusal::unmet(self.item.w, 0, true),
+                    // Every node refuses these.
+                    refusal => refusal,
+                })
+            }
+            response => response,
         }
     }
 }

@@ -426,7 +426,8 @@ impl Items {
             let origin = slot.origin;
             let response = match slot.notebook {
                 Some(_) => self.explained(io, id, response),
-                None => response,
+                None if slot.forwarded_to.is_empty() => response,
+                None => slot.after_forwards(response),
             };
             self.respond(io, origin, response);
         }
