@@ -439,6 +439,11 @@ impl Admission {
                 let aside = self
                     .set_aside(&format!("outdated-{:016x}", self.life.id))
                     .await?;
+                if self.keeps_strict {
+                    let (dir, aside) = (self.config.node.data_dir.clone(), aside.clone());
+                    tokio::task::spawn_blocking(move || sqlite::take_strict_back(&dir, &aside))
+                        .await??;
+                }
                 tracing::error!(
                     %node,
                     hours = behind_us / 3_600_000_000,

@@ -290,6 +290,23 @@ fn a_failed_sync_ends_the_process() {
     check_integrity(&node.data_dir());
 }
 
+/// Without its last records, a node would give up its strict items after a loss of power.
+#[test]
+fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
+    if !available("disks::a_node_with_strict_tables_syncs_its_records_under_any_durability") {
+        return;
+    }
+    let tables = "[tables.locks]\nconsistency = \"strict\"\n";
+    let cluster = Cluster::prepare(1, Plan::with(tables));
+    let node = &cluster.nodes[0];
+    node.set_args(&["--durability", "os"]);
+    let shim = Shim::under(node, cluster.dir());
+    start(&cluster);
+    // Nobody asks anything, so only its records are written.
+    shim.fail_sync(true);
+    assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
+}
+
 #[test]
 fn two_nodes_go_on_beside_one_whose_sync_failed() {
     if !available("disks::two_nodes_go_on_beside_one_whose_sync_failed") {

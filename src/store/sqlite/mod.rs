@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, mpsc};
 use std::thread::{self, JoinHandle};
 
-pub use self::files::aside::{set_aside, set_strict_aside};
+pub use self::files::aside::{set_aside, set_strict_aside, take_strict_back};
 use self::files::file::{self, Database};
 pub use self::files::glimpse::records;
 pub use self::files::open::{

@@ -136,7 +136,18 @@ impl SqliteStore {
             }
             StoreRequest::PutMeta { name, bytes } => {
                 let done = unrecorded::noting(&self.data_dir, done);
-                self.change(0, Change::PutMeta { name, bytes }, done);
+                // A node that lacks its last records passes for an older copy, and gives up its strict
+                // items: no loss of power may do that.
+                let is_synced = self.strict.get().is_some();
+                self.change(
+                    0,
+                    Change::PutMeta {
+                        name,
+                        bytes,
+                        is_synced,
+                    },
+                    done,
+                );
             }
             StoreRequest::Derive {
                 partition,

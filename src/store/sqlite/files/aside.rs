@@ -45,7 +45,23 @@ pub fn set_aside(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     Ok(aside)
 }
 
-/// Does the same with the part for strict tables alone, which gets a new life; none if there is none.
+/// Brings the part for strict tables back from a store that was just set aside, if it has one.
+pub fn take_strict_back(dir: &Path, aside: &Path) -> Result<(), OpenError> {
+    let _lock = lock(dir)?;
+    let strict = strict::folder(aside);
+    if !strict.exists() {
+        return Ok(());
+    }
+    let failed = |source| OpenError::io(dir, source);
+    fs::rename(&strict, strict::folder(dir)).map_err(failed)?;
+    // The store that was set aside asks for the folder.
+    fs::create_dir(&strict).map_err(failed)?;
+    repair::mark(&strict, 0).map_err(failed)?;
+    sync_folder(dir).map_err(failed)
+}
+
+/// Does the same as [`set_aside`] with the part for strict tables alone, which gets a new life; none if
+/// there is none.
 pub fn set_strict_aside(dir: &Path, name: &str) -> Result<Option<PathBuf>, OpenError> {
     let _lock = lock(dir)?;
     let strict = strict::folder(dir);

@@ -367,3 +367,19 @@ fn a_store_that_is_set_aside_takes_its_strict_tables_along() {
     let kept = store.strict().expect("reads");
     assert_eq!((kept.life, kept.groups.len()), (7, 2));
 }
+
+#[test]
+fn strict_tables_can_stay_when_the_rest_is_set_aside() {
+    let dir = dir();
+    let store = open(&dir, 2);
+    found(&*store, 0..2);
+    store.close();
+    let aside = set_aside(dir.path(), "old").expect("it goes");
+    crate::sqlite::take_strict_back(dir.path(), &aside).expect("they come back");
+    let store = SqliteStore::open(options(dir.path(), 2, 8)).expect("opens");
+    let kept = store.strict().expect("reads");
+    assert_eq!((kept.life, kept.groups.len()), (7, 2));
+    store.close();
+    let store = SqliteStore::open(options(&aside, 2, 9)).expect("opens");
+    assert_eq!(store.strict().expect("reads").groups, []);
+}

@@ -158,7 +158,7 @@ impl<'t, 'c> Batch<'t, 'c> {
                 }
                 Ok(Ok(StoreReply::Dropped(Vec::new())))
             }
-            Change::PutMeta { name, bytes } => {
+            Change::PutMeta { name, bytes, .. } => {
                 // The node's record of its cluster grows with tables and keys.
                 self.other_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
                 let mut put = self.connection().prepare_cached(

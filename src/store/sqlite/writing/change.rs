@@ -44,6 +44,8 @@ pub enum Change {
     PutMeta {
         name: &'static str,
         bytes: Bytes,
+        /// Whether it is synced whatever the durability.
+        is_synced: bool,
     },
     /// Sets which changes this file keeps; the answer is its last number.
     Keep(Retention),
@@ -53,9 +55,7 @@ pub enum Change {
         agreed: Vec<Agreed>,
     },
     /// Deletes older keys; the answer is 1 if there are more of them.
-    AgeKeys {
-        turn: bool,
-    },
+    AgeKeys { turn: bool },
     /// Sets a number of the store's own. It is synced whatever the durability, so it has a
     /// transaction of its own.
     SetNumber(&'static str, u64),
@@ -68,7 +68,10 @@ pub enum Change {
 impl Change {
     /// Whether the change has a synced transaction of its own.
     pub fn is_apart(&self) -> bool {
-        matches!(self, Change::SetNumber(..) | Change::NoteStrictTables)
+        match self {
+            Change::PutMeta { is_synced, .. } => *is_synced,
+            other => matches!(other, Change::SetNumber(..) | Change::NoteStrictTables),
+        }
     }
 
     /// About how many bytes the change takes in memory.
