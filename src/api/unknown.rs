@@ -1,7 +1,8 @@
 //! What clients are told about things that this node does not know.
 //!
-//! A node that has just started may not have heard of the cluster's tables yet. Promise: it never
-//! says then that there is no such table: the client would believe it.
+//! A node that has just started may not have heard of the cluster's tables yet, or may wait to
+//! make one of its config file. Promise: it never says then that there is no such table: the client would
+//! believe it.
 
 use super::path;
 use super::problem::{Code, Problem};
@@ -10,7 +11,7 @@ use crate::protocol::message::Refusal;
 
 /// The answer about a table that this node does not know.
 pub(super) fn no_such_table(service: &Node) -> Problem {
-    match service.readiness() {
+    match service.knows_all_tables() {
         Ok(()) => Problem::no_such_table(),
         Err(reason) => Refusal::NotReady(reason).into(),
     }
@@ -28,7 +29,7 @@ pub(super) fn unless_early(service: &Node, problem: Problem) -> Problem {
 /// The answer about an unknown table, with a hint for a misspelt name. `segment` is the name as it
 /// stands in the path.
 pub(super) fn no_table_called(service: &Node, segment: &str) -> Problem {
-    let Ok(()) = service.readiness() else {
+    let Ok(()) = service.knows_all_tables() else {
         return no_such_table(service);
     };
     let name = path::decode(segment).unwrap_or_default();

@@ -113,6 +113,12 @@ pub enum Variant {
     LosersOutlive,
     /// Modules do not get the names by which they recognise repeated operations.
     OperationsUnnamed,
+    /// A first seed founds strict groups although its other seeds have not answered.
+    SeedsUnheard,
+    /// A leader goes on believing that a member has entries which it has lost.
+    ForgetterIgnored,
+    /// A node takes both copies of a question that the network has repeated.
+    AskedTwice,
     /// A member of a strict group votes, or counts its own vote, before the vote is on disk.
     VoteBeforeSync,
     /// A member acknowledges entries before they are on disk.

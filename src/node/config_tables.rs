@@ -129,6 +129,17 @@ async fn keep_editing(
 }
 
 impl Node {
+    /// Whether a table that this node does not know is none, or why that cannot be said yet.
+    pub fn knows_all_tables(&self) -> Result<(), String> {
+        self.readiness()?;
+        let catalog = self.catalog();
+        let is_missing = |name| catalog.table(name).is_none() && !catalog.is_deleted(name);
+        match &*lock(&self.unmade_table) {
+            Some((name, why)) if is_missing(name) => Err(why.clone()),
+            _ => Ok(()),
+        }
+    }
+
     /// Applies what the config file says about tables, where it was edited since this node last
     /// read it.
     pub async fn apply_config_tables(
@@ -285,7 +296,9 @@ impl Node {
                 Ok(Edit::Nothing) => {}
                 Ok(Edit::Set(definition)) => set.push((name.clone(), *definition)),
                 Ok(Edit::Wait(why)) => {
-                    *waits = Some(format!("the table {name} is not made yet: {why}"));
+                    let why = format!("the table {name} is not made yet: {why}");
+                    *lock(&self.unmade_table) = Some((name.clone(), why.clone()));
+                    *waits = Some(why);
                     now_said.remove(name);
                 }
                 Err(reason) => {

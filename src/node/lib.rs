@@ -185,6 +185,8 @@ pub struct Node {
     draining: AtomicBool,
     /// Whether the config file names tables that the cluster does not have yet.
     makes_tables: AtomicBool,
+    /// One of them that could not be made so far, and why.
+    unmade_table: Mutex<Option<(String, String)>>,
     /// Whether clients are told to use other nodes because this one stops soon. It still serves all
     /// that come.
     stops_soon: AtomicBool,
@@ -260,6 +262,7 @@ impl Node {
             catalog: RwLock::new(catalog),
             draining: AtomicBool::new(false),
             makes_tables: AtomicBool::new(false),
+            unmade_table: Mutex::default(),
             stops_soon: AtomicBool::new(false),
             is_drained: AtomicBool::new(false),
             runtime,

@@ -1,7 +1,9 @@
 //! The part of a node that takes part in strict tables: it hands what happens to the node's
 //! [`Groups`], and carries out what they ask for.
 //!
-//! Promises: a node that has no strict tables does nothing for them; each client is answered once.
+//! Promises: a node that has no strict tables does nothing for them; each client is answered once; a
+//! first seed that may have lost its cluster with its disk helps to found no groups, since they would
+//! give away names a second time.
 
 pub mod derivations;
 pub mod forms;
@@ -16,6 +18,7 @@ use super::io::{Io, Job};
 use super::membership::Status;
 use super::message::{Message, MessageId};
 use super::ring::Ring;
+use super::sabotage::{Variant, broken};
 use super::strict::groups::{Effect as GroupEffect, Event, Groups, Message as GroupMessage, Poor};
 use super::strict::request::{Ask, Attempt, Name, Refusal, Request, Response};
 use super::strict::storage::{Kept, StrictReply};
@@ -59,8 +62,8 @@ pub(super) struct Strict {
     is_outdated: bool,
     /// The nodes that the groups take to be away.
     away: BTreeSet<NodeId>,
-    /// The ring that the groups know.
-    told: Option<Arc<Ring>>,
+    /// The ring that the groups know, and whether this node was up then.
+    told: Option<(Arc<Ring>, bool)>,
     ticked_ms: u64,
     /// How many clients wait.
     waiting: usize,
@@ -143,14 +146,12 @@ impl Strict {
         let Some(ring) = io.cluster.ring() else {
             return;
         };
-        if self
-            .told
-            .as_ref()
-            .is_some_and(|told| Arc::ptr_eq(told, ring))
-        {
+        let is_up = io.cluster.membership.me().status == Status::Up;
+        let is_told = |told: &(Arc<Ring>, bool)| Arc::ptr_eq(&told.0, ring) && told.1 == is_up;
+        if self.told.as_ref().is_some_and(is_told) {
             return;
         }
-        self.told = Some(ring.clone());
+        self.told = Some((ring.clone(), is_up));
         let layout = ring.layout();
         let replicas = layout.replicas() as usize;
         let owners = (0..layout.partitions()).map(|partition| {
@@ -161,6 +162,8 @@ impl Strict {
         let members = io.cluster.membership.members();
         let leaving = members.filter(|member| member.status == Status::Leaving);
         nodes.extend(leaving.map(|member| member.node));
+        // A member that gets no partition has clients all the same.
+        nodes.extend(is_up.then_some(io.me));
         let wanted = Event::Wanted {
             owners: owners.collect(),
             nodes: nodes.into_iter().collect(),
@@ -216,6 +219,22 @@ impl Strict {
         self.step(io, Event::Ran { job, made });
     }
 
+    /// Why this node does not help to found groups: its seeds may have some.
+    fn doubt(&self, io: &Io<'_>) -> Option<String> {
+        if self.groups.is_some() || broken(Variant::SeedsUnheard) {
+            return None;
+        }
+        let silent = io.cluster.membership.silent_seeds();
+        let silent: Vec<String> = silent.iter().map(ToString::to_string).collect();
+        (!silent.is_empty()).then(|| {
+            format!(
+                "strict tables begin when all its seeds have answered, which may know older ones; \
+                 start {}, or take them from its `seeds` and restart it",
+                silent.join(" and ")
+            )
+        })
+    }
+
     /// A client asks something.
     pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItem) {
         let ready = io.cluster.readiness(io.now.monotonic_ms);
@@ -231,7 +250,7 @@ impl Strict {
                  nothing was done, so send it again"
                     .to_owned(),
             ),
-            Ok(()) => None,
+            Ok(()) => self.doubt(io),
         };
         if let Some(why) = refusal {
             return respond(io, request, Response::Refused(Refusal::NotReady(why)));
@@ -255,7 +274,11 @@ impl Strict {
 
     /// Another node's groups say something.
     pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
-        if io.cluster.membership.is_fit() && io.cluster.membership.cluster().is_some() {
+        let membership = &io.cluster.membership;
+        let is_member = membership.is_fit() && membership.cluster().is_some();
+        // The groups of this very cluster end all doubt; those of an earlier one do not.
+        let is_ours = || message.is_founded() && membership.member(from).is_some();
+        if is_member && (self.doubt(io).is_none() || is_ours()) {
             self.begin(io);
             self.step(io, Event::Peer { from, message });
         }
@@ -279,7 +302,8 @@ impl Strict {
 
     /// A peer seems to be away, or its connection broke.
     pub fn on_away(&mut self, io: &mut Io<'_>, node: NodeId) {
-        if self.groups.is_some() && self.away.insert(node) {
+        // A connection of a copy of this node breaks under this node's name.
+        if self.groups.is_some() && node != io.me && self.away.insert(node) {
             self.step(io, Event::Suspected { node });
         }
     }

@@ -22,7 +22,7 @@
 //! | [`derived`] | histories and indexes: rows that follow from writes |
 //! | [`groups`] | all groups of a node: it takes clients' requests and peers' messages |
 //! | [`in_memory`] | lists and notes of changes, for stores in memory |
-//! | `history` | for tests: whether one order explains what clients saw of an item |
+//! | [`history`] | for tests and the simulator: whether one order explains what clients saw of an item |
 //!
 //! # Promises
 //!
@@ -38,7 +38,6 @@ pub mod derived;
 mod edits;
 pub mod entry;
 pub mod groups;
-#[cfg(any(test, feature = "checks"))]
 pub mod history;
 pub mod in_memory;
 pub mod judge;

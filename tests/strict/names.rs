@@ -72,3 +72,25 @@ fn a_name_is_free_again_after_its_table() {
         there.get(&key).refused(404, "not_found");
     }
 }
+
+/// It founds a cluster of its own, as it must for a first start, and knows no name that is taken.
+#[test]
+fn a_first_seed_that_lost_its_disk_gives_no_name_away_again() {
+    let cluster = Cluster::start(3, Plan::with(LOCKS));
+    let take = |value| put(&item("locks", "ann"), value, "if-none-match", "*");
+    wait_whole(&cluster.nodes[1]);
+    cluster.at(1).send(take("first")).is(204);
+    cluster.nodes.iter().for_each(Node::kill9);
+
+    cluster.nodes[0].forget();
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    let refused = cluster.at(0).send(take("second")).is(503).text();
+    assert!(refused.contains(&cluster.nodes[2].address()), "{refused}");
+
+    cluster.nodes[1..].iter().for_each(Node::start);
+    assert!(cluster.settle(), "ports stay theirs");
+    until("the name is taken there, too", || {
+        cluster.at(0).send(take("second")).status == 412
+    });
+}

@@ -233,6 +233,22 @@ impl Birth {
 }
 
 impl Membership {
+    /// The seeds that may know an older cluster of this first seed: they have not denied it, and have not
+    /// joined this one. Seeds may be listed under other addresses than their own, so there are none once
+    /// the cluster has had a member for each.
+    pub fn silent_seeds(&self) -> Vec<&Address> {
+        let birth = &self.birth;
+        if !birth.is_first || self.members.len() > birth.addresses().count() {
+            return Vec::new();
+        }
+        let is_member = |seed: &Seed| self.members.values().any(|it| it.address == seed.address);
+        let is_silent =
+            |seed: &Seed| matches!(seed.outcome, Outcome::Unknown | Outcome::Unreachable);
+        let seeds = birth.seeds.iter();
+        let silent = seeds.filter(|seed| is_silent(seed) && !is_member(seed));
+        silent.map(|seed| &seed.address).collect()
+    }
+
     /// One step of looking for a cluster.
     pub(super) fn seek(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) {
         self.birth.patience_ms = self.pace.patience_ms;

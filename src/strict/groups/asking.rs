@@ -184,15 +184,6 @@ impl Groups {
         }
     }
 
-    /// Another node asks this one to ask the leader.
-    pub(super) fn relay(&mut self, asker: Asker, request: Arc<Request>, timeout_ms: u64) {
-        // The network may repeat this, and each time would be another question.
-        if !self.shell.has_refused(asker) {
-            self.shell.note_refused(asker);
-            self.begin(Origin::Node(asker), request, timeout_ms);
-        }
-    }
-
     pub(super) fn begin(&mut self, origin: Origin, mut request: Arc<Request>, timeout_ms: u64) {
         if request.attempt.is_first && request.attempt.sent_us == 0 {
             Arc::make_mut(&mut request).attempt.sent_us = self.shell.time_us;

@@ -82,8 +82,8 @@ pub(super) struct Copying {
     may_apply: Index,
     held: VecDeque<Arc<Entry>>,
     held_bytes: usize,
-    /// What the leader said: whether this member shall have the log alone. None before that.
-    keeps_log: Option<bool>,
+    /// What the leader said at this entry: whether this member shall have the log alone.
+    keeps_log: Option<(Index, bool)>,
     /// Whether its log has to begin anew after the state of another member.
     lacks_log: bool,
     /// Whether it has all that it shall have.
@@ -190,8 +190,12 @@ impl Group {
 
     /// Whether this member shall have the log alone; none if nobody said that yet.
     pub fn keeps_log(&self) -> Option<bool> {
-        let told = self.copying.as_ref().and_then(|copying| copying.keeps_log);
-        self.raft.keeps_log_alone().or(told)
+        let known = self.raft.keeps_log_alone();
+        match self.copying.as_ref().and_then(|copying| copying.keeps_log) {
+            // What an older log says may be of an earlier time in the group.
+            Some((index, told)) if known.is_none() || self.committed < index => Some(told),
+            _ => known,
+        }
     }
 
     /// Another member says something about copies.
@@ -202,7 +206,7 @@ impl Group {
                 if !self.raft.has(applied) {
                     self.lose_items(shell);
                     if let Some(copying) = &mut self.copying {
-                        copying.keeps_log = Some(keeps_log);
+                        copying.keeps_log = Some((applied.0, keeps_log));
                         copying.lacks_log = keeps_log;
                     }
                     self.go_on_copying(shell);

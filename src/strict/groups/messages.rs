@@ -105,6 +105,11 @@ pub(in super::super) enum Reply {
 }
 
 impl Message {
+    /// Whether its sender knows that groups were founded.
+    pub fn is_founded(&self) -> bool {
+        self.founding != 0
+    }
+
     /// Whether it brings requests of clients, who wait.
     pub fn is_awaited(&self) -> bool {
         !self.asks.is_empty()

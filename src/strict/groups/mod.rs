@@ -90,7 +90,7 @@ use super::raft::Raft;
 use super::request::{Refusal, Request, Response};
 use super::storage::{Kept, Saved, StrictReply, StrictRequest};
 use super::time::Now;
-use asking::Asking;
+use asking::{Asking, Origin};
 use audit::Audit;
 use begin::Stranger;
 use clocks::Clocks;
@@ -430,11 +430,14 @@ impl Groups {
             node: from,
             question: ask.question,
         };
+        if !ask.request.ask.is_read() && !self.shell.is_new(asker) {
+            return;
+        }
         for derivation in ask.derivations {
             self.shell.wish(derivation);
         }
         if ask.relays {
-            return self.relay(asker, ask.request, ask.timeout_ms);
+            return self.begin(Origin::Node(asker), ask.request, ask.timeout_ms);
         }
         let room = self.shell.room(&ask.request);
         if room.is_none() {

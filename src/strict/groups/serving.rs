@@ -11,7 +11,7 @@ use std::sync::Arc;
 use super::super::entry::{Answer, Command, Index, Write};
 use super::super::id::NodeId;
 use super::super::judge::{self, Outcome, Present, REMEMBERED_US, Ran};
-use super::super::request::{Ask, Item, Name, Refusal, Response, Verdict, Version};
+use super::super::request::{Ask, Item, Name, Refusal, Response, Version};
 use super::super::sabotage::{Variant, broken};
 use super::super::storage::{StrictReply, StrictRequest};
 use super::super::transactions::Step;
@@ -40,9 +40,6 @@ impl Group {
 
     /// Takes a request. What comes of it is in the deeds.
     pub(super) fn take(&mut self, shell: &mut Shell, served: Served) {
-        if shell.has_refused(served.asker) {
-            return;
-        }
         if !self.leads || !self.raft.serves() {
             return self.send_on(shell, served);
         }
@@ -300,9 +297,6 @@ impl Group {
 
     /// Does the same, and says whether the table's data type has to work first.
     fn goes_on(&mut self, shell: &mut Shell, mut matter: Matter, ran: Option<&Ran>) -> bool {
-        if shell.has_refused(matter.served.asker) {
-            return false;
-        }
         if self.is_too_late(&matter.served) {
             refuse(shell, &matter.served, Refusal::TableGone);
             return false;
@@ -396,8 +390,6 @@ impl Group {
         looked_at: Index,
         response: Response,
     ) {
-        // The network may repeat the question while this answer waits.
-        shell.note_refused(asker);
         let mut round = self.waits.next_round();
         if broken(Variant::RefusalUnconfirmed) {
             round = 0;
@@ -531,27 +523,4 @@ pub(super) fn drawn(shell: &mut Shell) -> Name {
 
 pub(super) fn refuse(shell: &mut Shell, served: &Served, refusal: Refusal) {
     shell.respond(served.asker, Response::Refused(refusal));
-}
-
-impl Reply {
-    /// Whether the same question, should the network repeat it, is recognised by the log, or
-    /// changes nothing.
-    pub(super) fn is_of_the_log(&self) -> bool {
-        match self {
-            Reply::Told(Response::Written { verdict, .. }) => {
-                matches!(verdict, Verdict::Done { .. } | Verdict::Operated { .. })
-            }
-            Reply::Told(
-                Response::Item(_)
-                | Response::Listed(_)
-                | Response::Followed(_)
-                | Response::Decided(_)
-                | Response::Built(_)
-                | Response::Seen { .. },
-            ) => true,
-            Reply::Told(Response::Transacted { is_done, .. }) => *is_done,
-            Reply::Told(Response::Refused(_)) | Reply::NoLeader => false,
-            Reply::Elsewhere { may_be_done, .. } => *may_be_done,
-        }
-    }
 }

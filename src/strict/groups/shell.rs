@@ -11,6 +11,7 @@ use super::super::id::{ItemKey, NodeId, Partition, TableId};
 use super::super::pending::Pending;
 use super::super::raft;
 use super::super::request::{self, Item, Name, Request, Response, Version};
+use super::super::sabotage::{Variant, broken};
 use super::super::storage::{Commit, StrictReply, StrictRequest};
 use super::super::time::Now;
 use super::super::transactions::{Decision, Try};
@@ -26,9 +27,9 @@ use super::polls::{Polls, Terms};
 use super::waits::Round;
 use super::{Ask, Call, Effect, Message, Reply, founding};
 
-/// How many questions of other nodes this node remembers that it did not carry out, in case the
-/// network repeats them. Repetitions come within milliseconds, and this covers at least a second.
-const MAX_REFUSED: usize = 65_536;
+/// How many questions of other nodes this node remembers, in case the network repeats them.
+/// Repetitions come within milliseconds, and this covers at least a second.
+const MAX_TAKEN: usize = 65_536;
 /// How many bytes of other nodes' requests this node has in hand at most, while its store reads for
 /// them or they wait for a leader. It refuses more at once, but takes a single one of any size.
 const MAX_SERVED_BYTES: usize = 256 << 20;
@@ -243,9 +244,9 @@ pub(super) struct Shell {
     pub stops: bool,
     /// Whether groups may have other members than the layout wants.
     pub compare_members: bool,
-    /// Questions of other nodes that left no trace in a log.
-    refused: BTreeSet<Asker>,
-    refused_in_order: VecDeque<Asker>,
+    /// The last questions of other nodes that may change something.
+    taken: BTreeSet<Asker>,
+    taken_in_order: VecDeque<Asker>,
     /// How many bytes of other nodes' requests are in hand.
     served: Arc<AtomicUsize>,
     /// When the next failure of the store is reported.
@@ -285,8 +286,8 @@ impl Shell {
             written_ms: None,
             stops: false,
             compare_members: true,
-            refused: BTreeSet::new(),
-            refused_in_order: VecDeque::new(),
+            taken: BTreeSet::new(),
+            taken_in_order: VecDeque::new(),
             served: Arc::default(),
             report_ms: 0,
             errands: Vec::new(),
@@ -426,29 +427,22 @@ impl Shell {
             self.replies.push((to.question, reply));
             return;
         }
-        if !reply.is_of_the_log() {
-            self.note_refused(to);
-        }
         self.letter(to.node).replies.push((to.question, reply));
     }
 
-    /// Another node's question will not be carried out, whatever is answered in the end.
-    pub fn note_refused(&mut self, asker: Asker) {
-        if asker.node == self.me.node || !self.refused.insert(asker) {
-            return;
+    /// Takes note of another node's question; false if the network has repeated it. Of two copies one
+    /// could be refused and the other carried out, and its client be told that nothing happened.
+    pub fn is_new(&mut self, asker: Asker) -> bool {
+        if !self.taken.insert(asker) {
+            return broken(Variant::AskedTwice);
         }
-        self.refused_in_order.push_back(asker);
-        if self.refused_in_order.len() > MAX_REFUSED
-            && let Some(oldest) = self.refused_in_order.pop_front()
+        self.taken_in_order.push_back(asker);
+        if self.taken_in_order.len() > MAX_TAKEN
+            && let Some(oldest) = self.taken_in_order.pop_front()
         {
-            self.refused.remove(&oldest);
+            self.taken.remove(&oldest);
         }
-    }
-
-    /// Whether this node has refused to carry out the question, so this is a repetition by the
-    /// network: who asked may have told its client that nothing happened.
-    pub fn has_refused(&self, asker: Asker) -> bool {
-        self.refused.contains(&asker)
+        true
     }
 
     pub fn respond(&mut self, to: Asker, response: Response) {

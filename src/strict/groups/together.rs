@@ -125,7 +125,7 @@ impl Group {
 
     fn decide_all(&mut self, shell: &mut Shell, gathering: Gathering) {
         let served = gathering.served;
-        if served.deadline_ms <= shell.now_ms() || shell.has_refused(served.asker) {
+        if served.deadline_ms <= shell.now_ms() {
             return;
         }
         if gathering.reign != self.reign || !self.raft.serves() {

@@ -221,8 +221,9 @@ impl Raft {
         }
         let (index, newest) = self.log.last();
         let has_all = (last.1, last.0) >= (newest, index);
-        if !has_all && self.leader().is_none() {
-            // That one cannot win, but this one perhaps can.
+        if !has_all && self.leader().is_none_or(|leader| leader == from) {
+            // That one cannot win, but this one perhaps can, however often it has tried in vain.
+            self.is_wanted = true;
             self.stand_soon();
         }
         if trial {

@@ -388,7 +388,7 @@ impl Raft {
         round: u64,
         (whole, has_from): (bool, Index),
     ) {
-        let floor = self.log.floor();
+        let (floor, last) = (self.log.floor(), self.log.last().0);
         let learners = &self.log.members().1.learners;
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -397,6 +397,12 @@ impl Raft {
         let Some(other) = others.find(|other| other.member == from) else {
             return;
         };
+        if other.has_forgotten(matched, refused.is_some(), self.now_ms) {
+            // The leader finds out anew what it has, as after an election.
+            *other = Progress::new(from, last, self.now_ms);
+            return self.stay_awake();
+        }
+        let is_doubted = other.denies_ms.is_some();
         other.heard_ms = self.now_ms;
         other.answered = other.answered.max(round);
         if whole || broken(Variant::UnfilledVotes) {
@@ -409,6 +415,9 @@ impl Raft {
                 other.may_lack(matched);
             }
             other.on_refused(refused, matched, floor);
+        }
+        if is_doubted {
+            self.stay_awake();
         }
     }
 
@@ -449,7 +458,9 @@ impl Raft {
     /// Whether every member that is up has everything, and nobody waits for anything.
     fn is_calm(&self, leading: &Leading) -> bool {
         let last = self.log.last().0;
-        let has_all = |other: &Progress| other.matched == last || self.is_down(other.member);
+        let has_all = |other: &Progress| {
+            other.matched == last && other.denies_ms.is_none() || self.is_down(other.member)
+        };
         let is_up = |member: &Member| !self.is_down(*member);
         let wish = leading.wish.as_ref();
         !wish.is_some_and(|wish| wish.voters.iter().all(is_up))

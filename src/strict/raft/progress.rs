@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use super::super::entry::{Entry, Index, Member, Members, Term};
 use super::super::sabotage::{Variant, broken};
+use super::election::ELECTION_MS;
 use super::log;
 
 /// How many bytes of entries may be on their way to a member: enough for a fast disk, and little
@@ -45,6 +46,8 @@ pub struct Progress {
     pub spoken: bool,
     /// The entry that the log does not have for it any more, and when the shell was told.
     pub lost: Option<(Index, u64)>,
+    /// Since when all its answers deny entries that it had acknowledged.
+    pub denies_ms: Option<u64>,
 }
 
 impl Progress {
@@ -66,6 +69,7 @@ impl Progress {
             answered: 0,
             spoken: false,
             lost: None,
+            denies_ms: None,
         }
     }
 
@@ -110,6 +114,15 @@ impl Progress {
             self.flying_bytes -= bytes;
             self.probing = false;
         }
+    }
+
+    /// Takes an answer, and says whether the member has forgotten entries: its disk lied, or was put
+    /// back. A refusal may only be late, or come after a restart, so they have to last.
+    pub fn has_forgotten(&mut self, matched: Index, refuses: bool, now_ms: u64) -> bool {
+        let denies = refuses && matched < self.matched;
+        self.denies_ms = denies.then(|| self.denies_ms.unwrap_or(now_ms));
+        let has_lasted = |since_ms| now_ms >= since_ms + ELECTION_MS;
+        self.denies_ms.is_some_and(has_lasted) && !broken(Variant::ForgetterIgnored)
     }
 
     /// A learner lacks entries. It may have left the group, let go of its log and come back.

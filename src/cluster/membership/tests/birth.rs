@@ -217,3 +217,15 @@ fn two_lists_that_disagree_about_the_first_make_one_cluster() {
             });
     }
 }
+
+#[test]
+fn a_founder_knows_which_seeds_may_have_another_cluster() {
+    let mut network = Network::new(1, Faults::default());
+    network.add_all(&ABC, &ABC);
+    for (started, silent) in [(1, 2), (2, 1), (3, 0)] {
+        network.start(ABC[started - 1]);
+        let until_ms = network.now_ms() + 20_000;
+        assert!(network.settle(&ABC[..started], until_ms).is_some());
+        assert_eq!(network.node("a").silent_seeds().len(), silent);
+    }
+}

@@ -108,6 +108,30 @@ fn writes_go_on_without_two_of_five_nodes() {
     assert_eq!(world.messages, messages, "quiet groups send nothing");
 }
 
+/// Its own log still says that it keeps the log alone, and the others' do not reach back to there.
+#[test]
+fn a_node_that_once_kept_the_log_gets_the_items() {
+    let mut world = World::new(FIVE, 1);
+    write_all(&mut world, 0);
+    world.crash(2);
+    world.run_until(world.now_ms + 9_000);
+    let keeper = logs(&world, 0)[0].node.0 as usize - 1;
+    write_all(&mut world, 0);
+    world.crash(keeper);
+    world.start(2);
+    world.run_until(world.now_ms + 20_000);
+    assert_eq!(logs(&world, 0), []);
+    for _ in 0..3 {
+        write_all(&mut world, 0);
+    }
+
+    world.layout = vec![0, 1, keeper];
+    world.start(keeper);
+    (0..FIVE.nodes).for_each(|node| world.tell_layout(node));
+    world.run_until(world.now_ms + 30_000);
+    assert_eq!(world.is_laid_out(), Ok(()));
+}
+
 #[test]
 fn with_as_many_nodes_as_copies_nothing_changes() {
     let mut world = World::new(Plan::CALM, 1);
