@@ -39,7 +39,7 @@ minutes at the pace of production.
 
 Examples:
   kinfold simulate --for 10m                              looks for a seed that fails
-  kinfold simulate --seeds 0..1000 --tempo hectic
+  kinfold simulate --seeds 0..1000 --tempo hectic --strict
   kinfold simulate --seed 7 --minutes 3 --tempo calm --nodes 5
   kinfold simulate --seed 7 --faults kill,partition --trace";
 
@@ -69,6 +69,9 @@ pub struct SimulateArgs {
     /// commas, or none
     #[arg(long, value_parser = faults)]
     faults: Option<FaultSet>,
+    /// Give every cluster a strict table, not only those whose seeds say so
+    #[arg(long)]
+    strict: bool,
     /// How many seeds to play at a time; as many as there are cores if not said
     #[arg(long)]
     threads: Option<usize>,
@@ -111,6 +114,9 @@ impl SimulateArgs {
             TempoArg::Both => Tempo::Calm,
         };
         let mut plan = SimulationPlan::of_seed(seed, tempo);
+        if self.strict {
+            plan = plan.with_strict();
+        }
         if let Some(minutes) = self.minutes {
             plan.lasts_ms = (minutes * MS_PER_MINUTE) as u64;
         }
@@ -346,6 +352,7 @@ fn report(
             "operations": figures.operations,
             "acknowledged": figures.acknowledged,
             "unavailable": figures.unavailable,
+            "strict_answers": figures.strict_answers,
             "faults": faults,
             "detection": {
                 "killed": spread(&detection.killed_ms),
@@ -362,8 +369,8 @@ fn report(
         total.seeds, figures.events
     ))?;
     output.line(&format!(
-        "{} operations: {} writes acknowledged, {} refused",
-        figures.operations, figures.acknowledged, figures.unavailable
+        "{} operations: {} writes acknowledged, {} refused; {} answers of strict tables",
+        figures.operations, figures.acknowledged, figures.unavailable, figures.strict_answers
     ))?;
     let counts: Vec<String> = faults
         .iter()

@@ -56,6 +56,10 @@ const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
     FaultKind::Remove,
 ];
 
+/// Faults by which a member of a strict group may forget its votes and entries, and nobody notices.
+const MEMBERS_FORGET_BY: [FaultKind; 3] =
+    [FaultKind::LyingDisk, FaultKind::OldCopy, FaultKind::Twin];
+
 fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Violation {
     Violation {
         invariant,
@@ -82,6 +86,8 @@ pub(super) fn settle(world: &mut World) -> Result<(), Violation> {
         let what = format!("{} hints were not delivered", world.hints());
         return Err(violation(world, 2, what));
     }
+    let whole = world.make_strict_whole();
+    whole.map_err(|what| violation(world, 0, what))?;
     // Nothing may be forgotten from here on, because that would blur the checks.
     let upkeep = world.settings.upkeep;
     world.set_upkeep(Upkeep {
@@ -225,7 +231,13 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         let checked = match run.items[item].table.kind {
             kind @ Kind::Register { .. } => {
                 let forgets = forgets(kind, &set);
-                check_register(&run.items[item], &set, forgets, run.world.now_ms)
+                check_register(&run.items[item], &set, forgets, run.world.now_ms).and_then(|()| {
+                    match forgets || run.plan.sends_late {
+                        // A write that is repeated late may be carried out only then.
+                        true => Ok(()),
+                        false => check_ended(&run.items[item], &set),
+                    }
+                })
             }
             Kind::Lines | Kind::Set => check_lines(&run.items[item], &set),
             Kind::Counter => check_counter(run, item),
@@ -239,6 +251,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         let what = "reads of converged data wrote something".to_owned();
         return Err(violation(run, 6, None, what));
     }
+    check_strict(run)?;
     if let Some(backup) = run.backup.take() {
         backup.check(&mut run.world, &run.plan, &run.items)?;
     }
@@ -247,6 +260,23 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
     }
     match &run.world.violation {
         Some(violation) => Err(violation.clone()),
+        None => Ok(()),
+    }
+}
+
+/// The promises of a strict table, if the run has one, as far as they hold under its faults.
+fn check_strict(run: &mut Run) -> Result<(), Violation> {
+    let counts = &run.nemesis.counts;
+    let struck = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
+    let has_order = !struck(&MEMBERS_FORGET_BY);
+    if run.world.strict_set_aside > 0 && has_order && !struck(&[FaultKind::Snapshot]) {
+        let what = "a node that had lost nothing set its strict items aside".to_owned();
+        return Err(violation(run, 0, None, what));
+    }
+    let is_off = struck(&[FaultKind::ClockStep, FaultKind::ClockDrift]);
+    let has_time = !is_off || run.plan.settings.wrong_clocks == 1;
+    match &mut run.strict {
+        Some(clients) => clients.check(&mut run.world, has_order, has_time),
         None => Ok(()),
     }
 }
@@ -290,8 +320,14 @@ fn check_register(history: &History, set: &SiblingSet, forgets: bool, now_ms: u6
             return Err((3, format!("the superseded write {value} is back: {set:?}")));
         }
     }
-    let shown: Vec<usize> = shown.into_iter().collect();
-    if let Some(number) = expiry::back(history, &shown).filter(|_| !forgets) {
+    Ok(())
+}
+
+/// 3 for values that had ended when their register was written anew.
+fn check_ended(history: &History, set: &SiblingSet) -> Checked {
+    let values = set.siblings().filter_map(|(_, it)| it.value.as_ref());
+    let shown: Vec<usize> = values.filter_map(|it| history.write_of(it)).collect();
+    if let Some(number) = expiry::back(history, &shown) {
         let value = history.writes[number].value.clone().unwrap_or_default();
         let value = value.escape_ascii();
         return Err((3, format!("{value} had ended, and is back: {set:?}")));

@@ -55,6 +55,8 @@ pub(super) struct Disk {
     answered_ms: u64,
     /// Whether writes fail because there is no room.
     pub full: bool,
+    /// Whether it was too full for the last of the node's own records.
+    pub was_full: bool,
     /// The percentage of reads that fail.
     pub failing_reads: u64,
     /// How many times slower than normal the disk is.
@@ -77,6 +79,7 @@ impl Disk {
             queue: VecDeque::new(),
             answered_ms: 0,
             full: false,
+            was_full: false,
             failing_reads: 0,
             slowness: 1,
             synced: None,
@@ -116,6 +119,13 @@ impl Disk {
         self.store
             .renew_incarnation(incarnation)
             .expect("memory does not fail");
+    }
+
+    /// Replaces the files of strict tables by those of another store.
+    pub fn take_strict(&mut self, other: &MemoryStore) {
+        let mut left = self.store.snapshot();
+        left.take_file(STRICT_FILE, &other.snapshot());
+        self.store.restore(left);
     }
 
     /// The disk syncs nothing any more, whatever it claims.
@@ -224,13 +234,28 @@ impl World {
                 request,
                 StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. }
             );
+            let is_record = matches!(request, StoreRequest::PutMeta { .. });
             let reply = if self.nodes[node].disk.full && !looks {
                 Err(StoreError::Full)
             } else {
                 self.change(node, request)
             };
+            if is_record {
+                self.on_recorded(node);
+            }
             self.answer_from_store(node, job, reply);
             self.sync_sometimes(node);
+        }
+    }
+
+    /// A store has written one of its node's own records, or had no room for it. Beside strict
+    /// tables it syncs them under any durability.
+    pub(super) fn on_recorded(&mut self, node: usize) {
+        let disk = &mut self.nodes[node].disk;
+        disk.was_full = disk.full;
+        let is_synced = !self.strict_places.is_empty() && !disk.lies;
+        if let Some(synced) = disk.synced.as_mut().filter(|_| is_synced) {
+            synced.take_file(0, &disk.store.snapshot());
         }
     }
 
@@ -346,8 +371,12 @@ impl World {
                     if let Some(ledger) = &mut self.scene.ledger {
                         ledger.stored(node, self.now_ms, &key, &written.delta);
                     }
-                    let newest = written.delta.siblings().map(|(_, v)| v.written_at_us).max();
-                    if newest <= seen_us {
+                    // The version of a write that is repeated may be gone.
+                    let own = written
+                        .delta
+                        .siblings()
+                        .find(|(dot, _)| *dot == written.dot);
+                    if own.is_some_and(|(_, it)| Some(it.written_at_us) <= seen_us) {
                         self.violated(3, Some(&key), || {
                             "a write is not later than what it saw".to_owned()
                         });

@@ -43,6 +43,8 @@ pub struct Played {
     pub operations: u64,
     pub acknowledged: u64,
     pub unavailable: u64,
+    /// How many requests for the strict table were answered with an item or a verdict.
+    pub strict_answers: u64,
     pub faults: BTreeMap<FaultKind, u64>,
     pub detection: Detection,
     pub trace_hash: u64,
@@ -56,6 +58,7 @@ impl Played {
         self.operations += other.operations;
         self.acknowledged += other.acknowledged;
         self.unavailable += other.unavailable;
+        self.strict_answers += other.strict_answers;
         for (kind, count) in &other.faults {
             *self.faults.entry(*kind).or_default() += count;
         }
@@ -108,6 +111,7 @@ pub fn play(seed: u64, plan: SimulationPlan) -> Played {
         operations: run.operations,
         acknowledged: run.acknowledged,
         unavailable: run.unavailable,
+        strict_answers: run.strict.as_ref().map_or(0, |clients| clients.answered),
         faults: run.nemesis.counts.clone(),
         trace_hash: run.world.trace_hash(),
         detection: run.world.detection,
@@ -176,8 +180,9 @@ pub fn command(seed: u64, plan: &SimulationPlan) -> String {
         Tempo::Hectic => "hectic",
         Tempo::Calm => "calm",
     };
+    let strict = if plan.strict { " --strict" } else { "" };
     format!(
-        "kinfold simulate --seed {seed} --tempo {tempo} --nodes {} --minutes {} --faults {} --trace",
+        "kinfold simulate --seed {seed} --tempo {tempo}{strict} --nodes {} --minutes {} --faults {} --trace",
         plan.settings.nodes,
         plan.lasts_ms as f64 / 60_000.0,
         plan.faults

@@ -65,6 +65,8 @@ pub struct Nemesis {
     pub counts: BTreeMap<FaultKind, u64>,
     /// Whether a disk lost what it held: no further data may be lost before it is refilled.
     destroyed: bool,
+    /// How often nodes had set their strict items aside when that was last looked at.
+    set_aside: u64,
     /// How many nodes may still be added.
     joiners: usize,
     /// The node whose running disk was copied, and when the snapshot may be restored.
@@ -82,6 +84,7 @@ impl Nemesis {
             struck: 0,
             counts: BTreeMap::new(),
             destroyed: false,
+            set_aside: 0,
             joiners: 2,
             snapshot: None,
         };
@@ -141,6 +144,8 @@ impl Nemesis {
             let cure = entry.remove();
             self.end(world, cure);
         }
+        self.destroyed |= world.strict_set_aside > self.set_aside;
+        self.set_aside = world.strict_set_aside;
         if world.now_ms < self.next_ms {
             return;
         }

@@ -80,7 +80,7 @@ impl World {
             life: self.life_of(node),
             past,
             is_apart: false,
-            is_own: false,
+            is_own: self.machine(node).is_some_and(Machine::has_strict_groups),
             reap_after_us: self.settings.upkeep.reap_after_ms.saturating_mul(1_000),
             now_us: self.now(node).wall_us,
             serves,
@@ -100,6 +100,12 @@ impl World {
 
     /// Admits a node, and returns what it may remember. A node that has to wait asks again later.
     pub(super) fn admit(&mut self, node: usize) -> Option<Option<Persisted>> {
+        if self.nodes[node].disk.full && !self.strict_places.is_empty() {
+            // It could not note its start.
+            let life = self.nodes[node].life;
+            self.plan(LOOK_MS, Event::Knock { node, life });
+            return None;
+        }
         let (mut memory, lease) = self.memory(node);
         let past = memory.as_ref().map(|memory| Past::of(memory, lease));
         let identity = self.nodes[node].identity.clone();
@@ -110,12 +116,20 @@ impl World {
                 if let Some(memory) = memory.as_mut().filter(|_| behind) {
                     memory.lost_items();
                 }
+                // A full disk explains the lack, and strict tables have acknowledged nothing then.
+                if behind && !self.nodes[node].disk.was_full {
+                    self.set_strict_aside(node);
+                }
                 Some(memory)
             }
             Verdict::Renew { .. } => {
                 self.tell(None, || format!("{name} sets its old items aside"));
                 let incarnation = self.dice.next_u64();
-                self.nodes[node].disk = Disk::new(incarnation);
+                let old = std::mem::replace(&mut self.nodes[node].disk, Disk::new(incarnation));
+                match old.was_full {
+                    true => self.nodes[node].disk.take_strict(&old.store),
+                    false => self.strict_set_aside += u64::from(!self.strict_places.is_empty()),
+                }
                 memory.iter_mut().for_each(Persisted::lost_items);
                 Some(memory)
             }

@@ -11,7 +11,8 @@
 //! decides which may start, `faults.rs` causes faults, `workload.rs` runs clients, `check.rs`
 //! checks the invariants of the protocol against what clients saw, `explore.rs` plays seeds and
 //! reduces failures, and `seeds.rs` lists those that every build plays. `detection.rs` and
-//! `trace.rs` only observe. `trial/` has such a cluster fold with a user's module.
+//! `trace.rs` only observe. `strict.rs` adds a strict table, and `trial/` has such a cluster fold with
+//! a user's module.
 //!
 //! [`MemoryStore`]: crate::store::memory::MemoryStore
 
@@ -49,6 +50,7 @@ mod publish;
 mod repair;
 pub mod seeds;
 pub mod settings;
+mod strict;
 pub mod tables;
 mod trace;
 #[cfg(test)]
@@ -79,13 +81,14 @@ use crate::protocol::catalog::{Applied, Digest};
 use crate::protocol::changes::Changes;
 use crate::protocol::dot::Dot;
 use crate::protocol::effect::{
-    Address, GuestReply, JobId, Page, RequestId, StoreError, StoreReply, StoreRequest,
+    Address, GuestReply, Input, JobId, Page, RequestId, StoreError, StoreReply, StoreRequest,
 };
-use crate::protocol::id::{ItemKey, NodeId, Position, TableId};
+use crate::protocol::id::{ItemKey, NodeId, Partition, Position, TableId};
 use crate::protocol::machine::{Machine, PublishRefused};
 use crate::protocol::membership::{Identity, Pace};
 use crate::protocol::message::{ItemRequest, Message, Refusal, Response};
 use crate::protocol::siblings::SiblingSet;
+use crate::protocol::strict::request::Response as StrictResponse;
 use crate::protocol::time::Now;
 use crate::store::Store;
 
@@ -147,6 +150,13 @@ enum Event {
         item: Box<ItemRequest>,
         asked_ms: u64,
     },
+    /// A client's request for a strict table reaches a node.
+    AskedStrict {
+        node: usize,
+        life: u64,
+        input: Box<Input>,
+        asked_ms: u64,
+    },
     /// A module that arrived is on disk.
     Kept {
         node: usize,
@@ -200,6 +210,12 @@ pub struct World {
     pages: BTreeMap<RequestId, Result<Page, Refusal>>,
     /// The answers to readers of changes, in the same way.
     changes: BTreeMap<RequestId, Result<Changes, Refusal>>,
+    /// The answers to clients of the strict table, in the same way.
+    strict_responses: BTreeMap<RequestId, StrictResponse>,
+    /// Where the items of the strict table are; empty if there is none.
+    strict_places: Vec<(Partition, ItemKey)>,
+    /// How often nodes have set their strict items aside.
+    strict_set_aside: u64,
     next_request: u64,
     patience: Patience,
     /// Every minted dot, and the value of its write.
@@ -252,6 +268,9 @@ impl World {
             outcomes: BTreeMap::new(),
             pages: BTreeMap::new(),
             changes: BTreeMap::new(),
+            strict_responses: BTreeMap::new(),
+            strict_places: Vec::new(),
+            strict_set_aside: 0,
             next_request: 0,
             patience: Patience::default(),
             minted: BTreeMap::new(),
@@ -407,6 +426,7 @@ impl World {
         let sim = &mut self.nodes[node];
         self.registers = tables::registers(machine.tables());
         sim.machine = Some(machine);
+        self.note_start(node);
         self.trouble_node(node);
         self.forget_opinions(node);
         let name = self.name(node);

@@ -6,6 +6,7 @@
 use super::disk::{held_hints, set_of};
 use super::{NO_UPKEEP, World};
 use crate::protocol::id::{ItemKey, Partition, Position};
+use crate::protocol::layout::Layout;
 use crate::protocol::machine::{Machine, Upkeep};
 use crate::protocol::membership::Status;
 use crate::protocol::merkle::Sum;
@@ -140,7 +141,7 @@ impl World {
                 return Some(format!("n{node} is not ready: {why}"));
             }
             let read = machine.reading_ring().map(|ring| ring.layout().clone());
-            if read.is_none_or(|layout| layout.nodes().len() != members.len())
+            if read.is_none_or(|layout| !self.is_laid_out(&layout))
                 || machine.writing_rings().len() != 1
                 || !machine.membership().is_filled()
             {
@@ -174,6 +175,14 @@ impl World {
             }
         }
         None
+    }
+
+    /// Whether a layout has all members, or as many as it has copies, and no other node.
+    fn is_laid_out(&self, layout: &Layout) -> bool {
+        let members: Vec<_> = self.members().iter().map(|it| self.node_id(*it)).collect();
+        let copies = (layout.partitions() * layout.replicas()) as usize;
+        let nodes = layout.nodes();
+        nodes.len() == members.len().min(copies) && nodes.iter().all(|it| members.contains(it))
     }
 
     /// How many hints all members hold together.

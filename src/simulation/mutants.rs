@@ -104,6 +104,26 @@ fn an_operation_that_modules_do_not_know_again() {
     is_found(Variant::OperationsUnnamed, plan, 8);
 }
 
+/// The groups' own simulator finds the other variants of strict tables.
+#[test]
+fn strict_groups_that_are_broken() {
+    let variants = [
+        (Variant::SeedsUnheard, "founding"),
+        (Variant::AskedTwice, "duplication,read-errors"),
+        (Variant::ForgetterIgnored, "lying-disk,wipe"),
+        (Variant::AnsweredUncommitted, "partition,kill,pause"),
+        (Variant::ReadUnconfirmed, "partition,pause"),
+    ];
+    for (variant, faults) in variants {
+        let plan = SimulationPlan {
+            faults: faults.parse().expect("names of faults"),
+            lasts_ms: 120_000,
+            ..SimulationPlan::new(Tempo::Calm, 3).with_strict()
+        };
+        is_found(variant, plan, 24);
+    }
+}
+
 /// The loss of uncommitted changes does not reveal a row that is written in two halves.
 #[test]
 fn only_torn_writes_show_a_row_in_two_batches() {

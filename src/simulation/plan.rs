@@ -41,6 +41,8 @@ pub struct SimulationPlan {
     pub follows: bool,
     /// Whether a client makes backups without a pause, the last of which is restored.
     pub backs_up: bool,
+    /// Whether the cluster has a strict table, too.
+    pub strict: bool,
     /// Whether the events of each item are kept.
     pub story: bool,
 }
@@ -66,6 +68,8 @@ const LISTING_SEEDS: u64 = 3;
 const EXPIRING_SEEDS: u64 = 3;
 /// In one of this many seeds, a client follows a table's changes.
 const FOLLOWING_SEEDS: u64 = 3;
+/// In two of this many seeds, the cluster has a strict table.
+const STRICT_SEEDS: u64 = 5;
 /// In one of this many seeds, a node has a wrong secret at times.
 const STRANGE_SEEDS: u64 = 4;
 
@@ -103,6 +107,7 @@ impl SimulationPlan {
             expires: false,
             follows: false,
             backs_up: false,
+            strict: false,
             story: false,
         }
     }
@@ -146,6 +151,13 @@ impl SimulationPlan {
         self
     }
 
+    /// The cluster has a strict table, too. Nodes of 0.1 cannot take part.
+    pub fn with_strict(mut self) -> Self {
+        self.strict = true;
+        self.settings.mixes_releases = false;
+        self
+    }
+
     /// The plan that a seed determines: how many nodes, and which kinds of faults. Half of the
     /// kinds at a time find what all of them together would hide (swarm testing, Groce et al.,
     /// ISSTA 2012).
@@ -166,6 +178,9 @@ impl SimulationPlan {
         if seed % FOLLOWING_SEEDS == 2 {
             plan = plan.following();
         }
+        if matches!(seed % STRICT_SEEDS, 2 | 4) {
+            plan = plan.with_strict();
+        }
         let destroys = dice.next_u64().is_multiple_of(DESTRUCTIVE_SEEDS);
         if seed % STRANGE_SEEDS == 2 {
             plan.faults = plan.faults.with(FaultKind::WrongSecret);
@@ -179,6 +194,10 @@ impl SimulationPlan {
             if chosen && allowed {
                 plan.faults = plan.faults.with(kind);
             }
+        }
+        if plan.expires {
+            // The first node has the wrong clock, and nobody corrects it in a cluster of its own.
+            plan.faults = plan.faults.without(FaultKind::Founding);
         }
         if destroys && dice.next_u64().is_multiple_of(2) {
             plan.settings.durability = Durability::Os;

@@ -36,6 +36,7 @@ impl Event {
             | Event::Guest { node, .. }
             | Event::Knock { node, .. }
             | Event::Asked { node, .. }
+            | Event::AskedStrict { node, .. }
             | Event::Kept { node, .. } => *node,
         }
     }
@@ -52,6 +53,7 @@ impl Event {
             | Event::Guest { life, .. }
             | Event::Knock { life, .. }
             | Event::Asked { life, .. }
+            | Event::AskedStrict { life, .. }
             | Event::Kept { life, .. } => *life,
         }
     }
@@ -117,6 +119,12 @@ impl World {
                 asked_ms,
                 ..
             } => self.on_asked(node, request, *item, asked_ms),
+            Event::AskedStrict {
+                node,
+                input,
+                asked_ms,
+                ..
+            } => self.on_asked_strict(node, *input, asked_ms),
             Event::Kept { node, digest, .. } => self.keep_module(node, digest),
             Event::Knock { .. } => unreachable!("only who is down knocks"),
         }
@@ -129,6 +137,7 @@ impl World {
         self.step(node, Input::Tick);
         self.observe(node);
         self.look_again(node);
+        self.renew_outdated(node);
     }
 
     fn on_guest(&mut self, node: usize, life: u64, job: JobId, reply: GuestReply) {
@@ -234,8 +243,9 @@ impl World {
                     let twice = self.changes.insert(request, changes).is_some();
                     assert!(!twice, "changes were told twice");
                 }
+                Effect::Strict { request, response } => self.tell_strict(node, request, *response),
                 // No client asks for sums here.
-                Effect::Sums { .. } | Effect::Strict { .. } => {}
+                Effect::Sums { .. } => {}
                 // There are no limits here.
                 Effect::UsedElsewhere { .. } => {}
                 Effect::ForgetModule { .. }

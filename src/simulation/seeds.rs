@@ -106,6 +106,27 @@ pub const FAILED: &[Failed] = &[
         found: "a wiped first seed that could reach nobody, and founded a cluster of its own: \
                 docs/guarantees.md says how to avoid it",
     },
+    Failed {
+        seed: 42,
+        tempo: Tempo::Hectic,
+        faults: "join",
+        lasts_ms: 3_000,
+        found: "a member without partitions that never heard of the strict groups",
+    },
+    Failed {
+        seed: 17,
+        tempo: Tempo::Calm,
+        faults: "pause,leave,torn-writes,wrong-name",
+        lasts_ms: 65_625,
+        found: "a member of a strict group that went on keeping the log alone, as its old log said",
+    },
+    Failed {
+        seed: 22,
+        tempo: Tempo::Calm,
+        faults: "loss,duplication,read-errors",
+        lasts_ms: 60_000,
+        found: "a question that the network repeated: one copy was refused, the other carried out",
+    },
 ];
 
 /// All plans that every build plays, with their seeds.
@@ -161,6 +182,7 @@ mod tests {
                 played.acknowledged,
                 played.operations
             );
+            assert!(played.strict_answers > 0 || !plan.strict, "seed {seed}");
             total_ms += played.simulated_ms;
             acknowledged += played.acknowledged;
         }

@@ -16,6 +16,7 @@ use super::faults::Nemesis;
 use super::history::{History, Seen, Write};
 use super::lists::Reader;
 use super::plan::{SURVIVES_A_DISK, SimulationPlan};
+use super::strict::StrictClients;
 use super::tables::Kind;
 use super::{World, expiry};
 use crate::clock::Dice;
@@ -117,6 +118,7 @@ pub struct Run {
     reader: Reader,
     pub follower: Option<Follower>,
     pub backup: Option<Backup>,
+    pub strict: Option<StrictClients>,
 }
 
 impl Run {
@@ -136,6 +138,8 @@ impl Run {
             true => Some(Follower::new(seed, &mut world)?),
             false => None,
         };
+        let strict = plan.strict.then(|| StrictClients::new(seed, &mut world));
+        let strict = strict.transpose()?;
         let nemesis = Nemesis::new(seed, plan.faults, plan.pace_ms(), &mut world);
         Ok(Run {
             plan,
@@ -155,6 +159,7 @@ impl Run {
             reader: Reader::new(seed),
             follower,
             backup: plan.backs_up.then(|| Backup::new(seed)),
+            strict,
         })
     }
 
@@ -178,6 +183,7 @@ impl Run {
             if self.world.now_ms < quiet_ms {
                 self.ask();
             }
+            self.use_strict(self.world.now_ms < quiet_ms);
             if self.plan.lists {
                 self.reader.step(&mut self.world, &self.plan, &self.items);
             }
@@ -197,6 +203,13 @@ impl Run {
         self.collect();
     }
 
+    /// The clients of the strict table go on; with `begins`, also with new requests.
+    fn use_strict(&mut self, begins: bool) {
+        if let Some(clients) = &mut self.strict {
+            clients.step(&mut self.world, begins);
+        }
+    }
+
     /// The peers of a disk that lost something fill it again. Clients send requests when that
     /// begins, and wait for the rest.
     fn refill(&mut self) {
@@ -205,6 +218,7 @@ impl Run {
         // The first requests reach a node that begins to be filled.
         for _ in 0..ASKED_WHILE_FILLED {
             self.ask();
+            self.use_strict(true);
             let dice = self.dice.next_u64();
             self.world.run(self.plan.gap_ms(dice));
             self.collect();

@@ -183,7 +183,6 @@ impl MemoryStore {
 
     /// Makes an item of a strict table unreadable until it is written again; false when there is
     /// none.
-    #[cfg(test)]
     pub fn damage_strict(&self, group: Partition, key: &ItemKey) -> bool {
         self.state().stored.strict.damage(group, key)
     }

@@ -221,6 +221,7 @@ impl Nemesis {
             FaultKind::Corruption if is_well => {
                 let choice = self.dice.next_u64();
                 if world.damage_any(node, choice) {
+                    world.damage_strict(node, choice);
                     self.destroyed = true;
                     self.count(kind);
                 }

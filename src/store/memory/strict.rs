@@ -335,7 +335,6 @@ impl Strict {
     }
 
     /// Makes an item's row unreadable until it is written again; false when there is none.
-    #[cfg(test)]
     pub fn damage(&mut self, group: Partition, key: &ItemKey) -> bool {
         let kin = self.groups.get_mut(&group);
         let kin = kin.filter(|kin| kin.items.contains_key(key));

@@ -1,0 +1,248 @@
+//! A strict table in a simulated cluster: the groups of whole nodes, beside gossip, admission and
+//! every fault there is.
+//!
+//! This file does for the groups what the server does, and looks at them as an operator would.
+//! `strict/clients.rs` uses the table, and checks the answers.
+
+mod clients;
+
+use std::collections::BTreeMap;
+
+pub use self::clients::StrictClients;
+use super::disk::ask_now;
+use super::{Event, World};
+use crate::protocol::catalog::{Consistency, TableDefinition};
+use crate::protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
+use crate::protocol::groups::{StrictItem, StrictLook};
+use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::machine::MEMBERSHIP_RECORD;
+use crate::protocol::strict::request::Response;
+use crate::protocol::strict::storage::{Saved, StrictReply, StrictRequest};
+use crate::protocol::time::STANDSTILL_MS;
+use crate::store::Store;
+use crate::store::memory::MemoryStore;
+
+/// The table that says no.
+const TABLE: &str = "strict";
+/// How many items it has that clients read and write one by one,
+const REGISTERS: usize = 6;
+/// and how many that change in transactions alone.
+const ACCOUNTS: usize = 4;
+
+/// How long nodes may take to answer a look, and the pause before the next one.
+const LOOK_MS: u64 = 2_000;
+/// How long a healed cluster may take until each group has all its copies.
+const WHOLE_WITHIN_MS: u64 = 240_000;
+
+/// Where an item of the table is.
+type Place = (Partition, ItemKey);
+
+impl World {
+    /// An operator makes the table. Returns when it can be used.
+    fn make_strict_table(&mut self) -> Result<(), String> {
+        let definition = TableDefinition {
+            consistency: Consistency::Strict,
+            ..TableDefinition::default()
+        };
+        let now = self.now(0);
+        let machine = self.nodes[0].machine.as_mut().ok_or("n0 is down")?;
+        let (_, effects) = machine.change_catalog(now, |it| it.set_table(TABLE, definition));
+        self.carry_out(0, effects);
+        let places = (0..REGISTERS + ACCOUNTS).map(|it| self.place(TABLE, &[it as u8]));
+        self.strict_places = places.collect::<Option<_>>().ok_or("n0 has no ring")?;
+        self.make_strict_whole()
+    }
+
+    /// Sends a client's request to a node. It need not know the table, like the one that holds the
+    /// names of all others.
+    fn ask_strict(&mut self, node: usize, item: StrictItem) -> Option<RequestId> {
+        self.machine(node)?;
+        self.next_request += 1;
+        let (request, item) = (RequestId(self.next_request), Box::new(item));
+        if let Some(tracer) = &mut self.tracer {
+            tracer.on_request(request, &item.key);
+        }
+        let text = || format!("n{node} is asked ({}) for {:?}", request.0, item.ask);
+        self.tell(Some(&item.key), text);
+        let (life, asked_ms) = (self.nodes[node].life, self.now_ms);
+        self.happen(Event::AskedStrict {
+            node,
+            life,
+            asked_ms,
+            input: Box::new(Input::Strict { request, item }),
+        });
+        Some(request)
+    }
+
+    /// A process reads a client's request, perhaps after a pause.
+    pub(super) fn on_asked_strict(&mut self, node: usize, mut input: Input, asked_ms: u64) {
+        if self.now_ms >= asked_ms + STANDSTILL_MS {
+            input.expire();
+        }
+        self.step(node, input);
+    }
+
+    /// A node answers a client.
+    pub(super) fn tell_strict(&mut self, node: usize, request: RequestId, response: Response) {
+        self.note(&request.0.to_be_bytes());
+        if let Some(item) = self
+            .tracer
+            .as_ref()
+            .and_then(|it| it.item_of_request(request))
+        {
+            let text = || format!("n{node} answers ({}): {response:?}", request.0);
+            self.tell(Some(&item), text);
+        }
+        let twice = self.strict_responses.insert(request, response).is_some();
+        assert!(!twice, "a request was answered twice");
+    }
+
+    /// A node stores that it has started, before any peer hears of it. Clusters without a strict table
+    /// must get by without that.
+    pub(super) fn note_start(&mut self, node: usize) {
+        let Some(machine) = self
+            .machine(node)
+            .filter(|_| !self.strict_places.is_empty())
+        else {
+            return;
+        };
+        let (name, bytes) = (MEMBERSHIP_RECORD, machine.record().into());
+        let store = &*self.nodes[node].disk.store;
+        ask_now(store, StoreRequest::PutMeta { name, bytes }).expect("memory does not fail");
+        self.on_recorded(node);
+    }
+
+    /// A node that finds its strict items to be an older copy starts again without them.
+    pub(super) fn renew_outdated(&mut self, node: usize) {
+        if self.machine(node).is_some_and(|it| it.is_strict_outdated()) {
+            self.end(node, false);
+            self.set_strict_aside(node);
+            self.start(node);
+        }
+    }
+
+    /// Makes a node that is down a new member of its groups.
+    pub(super) fn set_strict_aside(&mut self, node: usize) {
+        if self.strict_places.is_empty() {
+            return;
+        }
+        let (life, name) = (self.dice.next_u64(), self.name(node));
+        self.tell(None, || format!("{name} sets its strict items aside"));
+        self.nodes[node].disk.take_strict(&MemoryStore::new(life));
+        self.strict_set_aside += 1;
+    }
+
+    /// Makes a strict item unreadable at a node, if no other copy of it is; `choice` selects it.
+    pub(super) fn damage_strict(&mut self, node: usize, choice: u64) {
+        let place = choice as usize % self.strict_places.len().max(1);
+        let Some(place) = self.strict_places.get(place) else {
+            return;
+        };
+        let is_damaged = |node| self.read_strict(node, place).is_none();
+        let holds = |node: &usize| self.applied(*node, place.0).is_some();
+        if !self.members().into_iter().filter(holds).any(is_damaged) {
+            self.nodes[node].disk.store.damage_strict(place.0, &place.1);
+        }
+    }
+
+    /// What a node's store has of an item; none if it cannot be read.
+    fn read_strict(&self, node: usize, (group, key): &Place) -> Option<StrictReply> {
+        let read = StrictRequest::Read {
+            group: *group,
+            key: key.clone(),
+            name: None,
+        };
+        match ask_now(&*self.nodes[node].disk.store, StoreRequest::Strict(read)) {
+            Ok(StoreReply::Strict(reply)) => Some(reply),
+            _ => None,
+        }
+    }
+
+    /// What a node's store has of a group, but for its items.
+    fn saved(&self, node: usize, group: Partition) -> Option<Saved> {
+        let kept = self.nodes[node].disk.store.strict();
+        let groups = kept.expect("memory is readable").groups;
+        groups.into_iter().find(|saved| saved.group == group)
+    }
+
+    /// The last entry that a node's copy of a group has; none if it has no whole copy.
+    fn applied(&self, node: usize, group: Partition) -> Option<u64> {
+        let saved = self.saved(node, group)?;
+        saved.lack.is_none().then_some(saved.applied.0)
+    }
+
+    /// What each member has of a group, for people.
+    fn describe_group(&self, group: Partition) -> String {
+        let describe = |node| {
+            let it = self.saved(node, group)?;
+            let (id, more) = (self.node_id(node), it.tail.len());
+            Some(format!(
+                "; n{node} ({id}) in term {} has applied {:?}, has {more} more, lacks {:?}, knows {:?}",
+                it.vote.term, it.applied, it.lack, it.members
+            ))
+        };
+        self.members().into_iter().filter_map(describe).collect()
+    }
+
+    /// What `kinfold cluster status` would complain of at this node.
+    fn strict_complaint(&mut self, node: usize) -> Option<String> {
+        let now = self.now(node);
+        let Some(machine) = &mut self.nodes[node].machine else {
+            return Some(format!("n{node} is down"));
+        };
+        let (look, effects) = machine.look_at_strict(now);
+        self.carry_out(node, effects);
+        let StrictLook::Asked(look) = look else {
+            return Some(format!("n{node} says {look:?}"));
+        };
+        let seen = |world: &World| Some(world.machine(node)?.strict_seen(look)?.to_vec());
+        self.run_until(LOOK_MS, |world| seen(world).is_some());
+        let Some(seen) = seen(self) else {
+            return Some(format!("the look of n{node} does not end"));
+        };
+        let poor = seen.first()?;
+        let copies = self.describe_group(poor.partition);
+        Some(format!("n{node} sees {poor:?}{copies}"))
+    }
+
+    /// Waits until no member knows of a partition that lacks a copy.
+    pub(super) fn make_strict_whole(&mut self) -> Result<(), String> {
+        let until_ms = self.now_ms + WHOLE_WITHIN_MS;
+        while !self.strict_places.is_empty() {
+            let mut members = self.members().into_iter();
+            match members.find_map(|node| self.strict_complaint(node)) {
+                None => break,
+                Some(_) if self.now_ms < until_ms => self.run(LOOK_MS),
+                Some(why) => return Err(format!("the strict table lacks copies: {why}")),
+            }
+        }
+        Ok(())
+    }
+
+    /// Members that have applied the same entries must have the same items, and no audit may have
+    /// found otherwise.
+    fn compare_strict_copies(&self) -> Result<(), String> {
+        for node in self.members() {
+            let differing = self.machine(node).map(|it| it.counters());
+            if differing.is_some_and(|it| it.strict_rows_differing > 0) {
+                return Err(format!("the audit of n{node} found copies that differ"));
+            }
+        }
+        for place in &self.strict_places {
+            let mut first = BTreeMap::new();
+            for node in self.members() {
+                let copy = self.applied(node, place.0);
+                let Some((index, item)) = copy.zip(self.read_strict(node, place)) else {
+                    continue;
+                };
+                let (other, theirs) = first.entry(index).or_insert((node, item.clone()));
+                if *theirs != item {
+                    return Err(format!(
+                        "at entry {index}, n{other} has {theirs:?} and n{node} has {item:?}"
+                    ));
+                }
+            }
+        }
+        Ok(())
+    }
+}
