@@ -59,7 +59,9 @@ pub async fn watch(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
         let marks = marks.clone();
         let looked = tokio::task::spawn_blocking(move || lost(&marks).map(Path::to_owned)).await;
         if let Ok(Some(path)) = looked {
-            return node.upgrade().map(|_| path);
+            // A node that has stopped to be admitted again may have set its files aside itself.
+            let runs = node.upgrade().is_some_and(|node| !node.is_draining());
+            return runs.then_some(path);
         }
     }
 }

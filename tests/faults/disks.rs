@@ -299,8 +299,8 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     let tables = "[tables.locks]\nconsistency = \"strict\"\n";
     let cluster = Cluster::prepare(1, Plan::with(tables));
     let node = &cluster.nodes[0];
-    node.set_args(&["--durability", "os"]);
     let shim = Shim::under(node, cluster.dir());
+    node.set_args(&["--durability", "os"]);
     start(&cluster);
     // Nobody asks anything, so only its records are written.
     shim.fail_sync(true);

@@ -66,6 +66,8 @@ fn clients_notice_nothing_when_nodes_come_and_go() {
         unreachable!("four nodes")
     };
     for node in [a, b, c] {
+        // Strict tables would wait for a fourth seed.
+        node.configure(&cluster.seeds()[..3], "");
         node.start();
     }
     until("three nodes are up", || {
