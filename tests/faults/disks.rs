@@ -302,7 +302,8 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     let shim = Shim::under(node, cluster.dir());
     node.set_args(&["--durability", "os"]);
     start(&cluster);
-    // Nobody asks anything, so only its records are written.
+    // The groups finish their first writes. Then nobody asks anything, so only records are written.
+    std::thread::sleep(std::time::Duration::from_secs(3));
     shim.fail_sync(true);
     assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
 }
