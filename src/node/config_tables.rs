@@ -97,16 +97,22 @@ async fn keep_editing(
     is_first: bool,
 ) {
     let mut told = false;
+    let mut again_ms = 0;
     loop {
         let Some(node) = node.upgrade() else { return };
         let mut pause = READY_POLL;
         let is_ready = lock(&node.machine).readiness().is_ok();
-        if is_ready {
+        let is_early = node.has_silent_seeds();
+        if is_ready && (!is_early || node.now_ms() >= again_ms) {
             let (now, waits) = node.known_to_all(&config);
             let mut waits = waits.map(|refused| refused.to_string());
             let edited = node.make_edits(&now, said.clone(), is_first, &mut waits);
             let edited = edited.await;
-            node.makes_tables.store(false, Ordering::Relaxed);
+            // Tables that wait for seeds are made as soon as those are there.
+            let waits_for_seeds = is_early && waits.is_some() && edited.is_ok();
+            if !waits_for_seeds {
+                node.makes_tables.store(false, Ordering::Relaxed);
+            }
             match edited {
                 Ok(now_said) => said = now_said,
                 Err(error) => {
@@ -121,7 +127,10 @@ async fn keep_editing(
                     "a setting of the config file waits: {why}"
                 );
             }
-            pause = WAIT_POLL;
+            again_ms = node.now_ms() + WAIT_POLL.as_millis() as u64;
+            if !waits_for_seeds {
+                pause = WAIT_POLL;
+            }
         }
         drop(node);
         tokio::time::sleep(pause).await;
@@ -129,6 +138,21 @@ async fn keep_editing(
 }
 
 impl Node {
+    /// Whether seeds have not answered for which strict tables may have to wait.
+    fn has_silent_seeds(&self) -> bool {
+        !lock(&self.machine).membership().silent_seeds().is_empty()
+    }
+
+    /// Whether the tables of the config file are about to be made, so that clients should wait. They
+    /// do not wait for seeds, which may be started only when this node is ready.
+    pub(super) fn is_making_tables(&self) -> bool {
+        let waits = || {
+            let has_tried = lock(&self.unmade_table).is_some();
+            has_tried && self.has_silent_seeds()
+        };
+        self.makes_tables.load(Ordering::Relaxed) && !waits()
+    }
+
     /// Whether a table that this node does not know is none, or why that cannot be said yet.
     pub fn knows_all_tables(&self) -> Result<(), String> {
         self.readiness()?;

@@ -14,7 +14,7 @@ impl Node {
             return Err("it is shutting down".to_owned());
         }
         lock(&self.machine).readiness()?;
-        match self.makes_tables.load(Ordering::Relaxed) {
+        match self.is_making_tables() {
             true => Err("it makes the tables of its config file".to_owned()),
             false => Ok(()),
         }

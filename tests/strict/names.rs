@@ -94,3 +94,15 @@ fn a_first_seed_that_lost_its_disk_gives_no_name_away_again() {
         cluster.at(0).send(take("second")).status == 412
     });
 }
+
+#[test]
+fn a_first_seed_that_waited_for_the_others_is_ready_with_its_tables() {
+    let cluster = Cluster::prepare(3, Plan::with(LOCKS));
+    let path = item("locks", "ann");
+    cluster.nodes[0].start();
+    cluster.nodes[0].wait_ready();
+    cluster.at(0).get(&path).refused(503, "not_ready");
+    cluster.nodes[1..].iter().for_each(Node::start);
+    cluster.nodes.iter().rev().for_each(Node::wait_ready);
+    cluster.at(0).get(&path).refused(404, "not_found");
+}
