@@ -132,6 +132,20 @@ impl Groups {
         self.shell.compare_members = true;
     }
 
+    /// Another node greets: it may have started again before anybody missed it. The groups that rest
+    /// would never tell it what it has not applied, or what its disk has lost.
+    pub(super) fn on_greeted(&mut self, node: NodeId) {
+        self.shell.greet_back(node);
+        let rests = |group: &&mut Group| group.leads && group.raft.is_quiet();
+        for group in self.groups.values_mut().filter(rests) {
+            if group.nodes().any(|member| member == node) && !self.shell.down.contains(&node) {
+                group.call(&mut self.shell, |raft, now_ms, deeds| {
+                    raft.back(now_ms, node, deeds);
+                });
+            }
+        }
+    }
+
     /// Whether another node is still the member that it was, as far as this one has heard: it may
     /// have lost its disk.
     pub(super) fn is_same_life(&self, member: &Member) -> bool {

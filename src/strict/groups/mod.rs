@@ -383,7 +383,7 @@ impl Groups {
         let from = Member { node: from, life };
         self.on_heard(from);
         if greets {
-            self.shell.greet_back(from.node);
+            self.on_greeted(from.node);
         }
         for (partition, message) in raft {
             let is_here = self.is_member(partition);
@@ -532,10 +532,10 @@ impl Groups {
         let now_ms = self.shell.now_ms();
         self.begin_founding();
         self.renew();
-        while let Some((due_ms, partition)) = self.shell.deadlines.first().copied()
-            && due_ms <= now_ms
-        {
-            self.shell.deadlines.pop_first();
+        // Each group is called once. One that is still due then, such as one whose store has yet to
+        // answer before it can try again, is called with the next tick.
+        let later = self.shell.deadlines.split_off(&(now_ms + 1, Partition(0)));
+        for (due_ms, partition) in std::mem::replace(&mut self.shell.deadlines, later) {
             self.with(partition, |group, shell| group.on_deadline(shell, due_ms));
         }
         self.end_late_polls();

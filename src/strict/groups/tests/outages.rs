@@ -13,7 +13,7 @@ use super::super::super::sabotage::{self, Variant};
 use super::super::{Event, Groups};
 use super::clients::key;
 use super::seeds;
-use super::world::{Plan, World};
+use super::world::{Happening, Plan, World};
 
 /// Three nodes that hold one group, led by the first.
 pub fn three() -> World {
@@ -340,4 +340,38 @@ fn a_full_disk_of_one_node_stops_nobody() {
     let copy = |node: usize| &world.nodes[node].store.groups[&Partition(0)];
     assert_eq!(copy(0).applied, copy(1).applied);
     assert_eq!(copy(0).answers, copy(1).answers);
+}
+
+#[test]
+fn a_node_goes_on_whose_disk_fails_a_commit_and_then_stands_still() {
+    let mut world = three();
+    world.run_until(world.now_ms + 1_000);
+    world.nodes[2].store.is_full = true;
+    for (value, answers) in [("second", 0), ("third", 1)] {
+        world.nodes[2].store.stalls_after = Some(answers);
+        assert!(is_done(&ask(&mut world, 0, &put(value), 5_000)));
+    }
+    // The time to try again comes and goes while a commit is under way.
+    world.run_until(world.now_ms + 3_000);
+    let store = &mut world.nodes[2].store;
+    (store.is_full, store.stalls_after) = (false, None);
+    world.later(1, 2, Happening::Synced);
+    world.run_until(world.now_ms + 3_000);
+    let seen = ask(&mut world, 2, &Ask::GetStale, 1_000);
+    assert_eq!(value(seen), Some(Bytes::from_static(b"third")));
+}
+
+#[test]
+fn a_member_that_starts_again_unnoticed_hears_of_groups_that_rest() {
+    let mut world = three();
+    world.run_until(world.now_ms + 5_000);
+    let before = world.nodes[2].store.clone();
+    assert!(is_done(&ask(&mut world, 0, &put("second"), 5_000)));
+    world.run_until(world.now_ms + 5_000);
+    world.crash(2);
+    world.nodes[2].store = before;
+    world.start(2);
+    world.run_until(world.now_ms + 10_000);
+    let copy = |node: usize| &world.nodes[node].store.groups[&Partition(0)];
+    assert_eq!(copy(2).items, copy(0).items);
 }

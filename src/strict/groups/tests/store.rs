@@ -47,6 +47,8 @@ pub struct Store {
     waiting: Vec<(u64, StrictRequest)>,
     /// Whether every commit fails, as on a full disk.
     pub is_full: bool,
+    /// How many more changes it answers before it stands still; none if it does not.
+    pub stalls_after: Option<usize>,
 }
 
 impl Store {
@@ -89,7 +91,11 @@ impl Store {
 
     /// Puts the first of the waiting changes on disk.
     pub fn sync(&mut self, how_many: usize) -> Vec<(u64, Result<StrictReply, String>)> {
-        let how_many = how_many.min(self.waiting.len());
+        let mut how_many = how_many.min(self.waiting.len());
+        if let Some(left) = &mut self.stalls_after {
+            how_many = how_many.min(*left);
+            *left -= how_many;
+        }
         let changes: Vec<_> = self.waiting.drain(..how_many).collect();
         let done = changes.into_iter().map(|(job, request)| {
             if matches!(request, StrictRequest::Kept) {
