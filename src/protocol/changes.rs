@@ -246,6 +246,10 @@ pub struct Retention {
     /// The tables whose changes the store keeps, and for how long, in microseconds. It drops the
     /// changes of all other tables.
     pub tables: Vec<(TableId, u64)>,
+    /// Whether the node has just started, or these tables are new. Later changes then get numbers
+    /// above `now_us`. A disk that was put back may not know it, and readers would skip whatever
+    /// got the numbers that they have passed.
+    pub begins: bool,
 }
 
 /// Where a reader is: which node it follows for which partitions, and how far it has read there.

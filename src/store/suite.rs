@@ -519,6 +519,7 @@ suite!(
     tables_that_keep_no_changes_have_none,
     old_changes_are_forgotten,
     who_has_read_all_goes_on_however_late,
+    a_log_that_was_put_back_gives_no_number_again,
     a_reader_of_another_log_goes_on_where_both_were_the_same,
     a_log_that_began_empty_lacks_what_was_forgotten_before,
     an_item_that_was_forgotten_and_written_again_is_there,

@@ -72,6 +72,7 @@ impl ChangeLog {
         self.told = Some(wanted.clone());
         let request = StoreRequest::KeepChanges(Retention {
             now_us: now_us(io),
+            begins: is_new && !wanted.is_empty(),
             tables: wanted,
         });
         io.store(Job::Keep, request);

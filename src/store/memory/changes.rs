@@ -77,6 +77,9 @@ impl Changes {
         // A store that never had a row has missed nothing.
         let is_fresh = is_empty && self.heads == Heads::default();
         let begun_us = if is_fresh { 0 } else { retention.now_us };
+        if retention.begins {
+            self.heads = self.heads.map(|head| head.max(retention.now_us));
+        }
         for &(table, for_us) in &retention.tables {
             if !self.turns.contains_key(&table) {
                 // A reader that read the table's changes in an earlier period of keeping them is

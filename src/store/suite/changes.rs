@@ -11,6 +11,7 @@ pub fn keep(store: &(impl Store + ?Sized), now_us: u64, tables: &[u64]) -> Reach
     let retention = Retention {
         now_us,
         tables: tables.collect(),
+        begins: false,
     };
     match ask(store, StoreRequest::KeepChanges(retention)) {
         Ok(StoreReply::Kept(reached)) => reached,
@@ -268,4 +269,20 @@ pub fn an_item_that_was_forgotten_and_written_again_is_there(store: &impl Subjec
     assert_eq!(told(&first), [one("other", "x")]);
     let second = follow(store, &[0], From::After(first.reached), 9).expect("kept");
     assert_eq!(told(&second), [one("a", "new")]);
+}
+
+pub fn a_log_that_was_put_back_gives_no_number_again(store: &impl Subject) {
+    keep(store, 3 * DAY_US, &[1]);
+    // The reader has read changes that the disk has lost since.
+    let mut ahead = follow(store, &[0], From::Now, 9).expect("kept").reached;
+    ahead.after.iter_mut().for_each(|place| *place += 100);
+    let started = Retention {
+        now_us: 3 * DAY_US + 1_000_000,
+        tables: vec![(TableId(1), DAY_US)],
+        begins: true,
+    };
+    ask(store, StoreRequest::KeepChanges(started)).expect("keeps");
+    put(store, 0, "a", "a");
+    let found = follow(store, &[0], From::After(ahead), 9).expect("kept");
+    assert_eq!(told(&found), [one("a", "a")]);
 }

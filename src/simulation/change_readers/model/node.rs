@@ -116,7 +116,11 @@ pub fn keep(store: &MemoryStore, now_us: u64) {
     let tables = vec![(TABLE, KEPT_MS * 1_000)];
     ask(
         store,
-        StoreRequest::KeepChanges(Retention { now_us, tables }),
+        StoreRequest::KeepChanges(Retention {
+            now_us,
+            tables,
+            begins: false,
+        }),
     );
 }
 

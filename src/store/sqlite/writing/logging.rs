@@ -107,6 +107,10 @@ pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u6
     let is_fresh =
         tools.last_change == 0 && !connection.prepare("SELECT 1 FROM items")?.exists([])?;
     let begun_us = if is_fresh { 0 } else { now_us };
+    if retention.begins && tools.last_change < retention.now_us {
+        tools.last_change = retention.now_us;
+        file::set_number(connection, LAST_CHANGE, tools.last_change)?;
+    }
     for (table, for_us) in &retention.tables {
         let (table, for_us) = (table.0.cast_signed(), for_us.cast_signed());
         let turns = begun(table)?;
