@@ -10,7 +10,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 export const NAMES = ["a", "b", "c"];
 export const KEYS = Array.from({ length: 3000 }, (_, number) => `k${number}`);
-const AT_ONCE = 32;
+const AT_ONCE = Number(process.env.AT_ONCE ?? 32);
 const ROUNDS = Number(process.env.ROUNDS ?? 5);
 const ROUND_MS = Number(process.env.ROUND_MS ?? 4000);
 // Linux counts processor time for /proc in hundredths of a second.

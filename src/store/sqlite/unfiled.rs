@@ -28,6 +28,7 @@ use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rusqlite::Connection;
 
 use super::files::file;
+use super::writing::filter::Filter;
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::scan::KeyRange;
 
@@ -164,6 +165,8 @@ pub struct Unfiled {
     rows: RwLock<Rows>,
     /// How many times rows were removed from here.
     forgotten: AtomicU64,
+    /// The keys that the index may have. A row is added there before it is removed from here.
+    filter: Box<RwLock<Filter>>,
 }
 
 impl Unfiled {
@@ -173,7 +176,20 @@ impl Unfiled {
             bounds,
             rows: RwLock::default(),
             forgotten: AtomicU64::new(0),
+            filter: Box::default(),
         }
+    }
+
+    /// The filter of the index, for the file's writer.
+    pub fn filter(&self) -> RwLockWriteGuard<'_, Filter> {
+        self.filter.write().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Whether the index certainly lacks a key that has no [place](Unfiled::place) here. A reader
+    /// does not wait for the writer to learn this.
+    pub fn rules_out(&self, partition: Partition, key: &ItemKey) -> bool {
+        let filter = self.filter.try_read();
+        filter.is_ok_and(|filter| filter.rules_out(partition, key.as_bytes()))
     }
 
     fn read(&self) -> RwLockReadGuard<'_, Rows> {

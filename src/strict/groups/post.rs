@@ -13,8 +13,8 @@ use super::group::Group;
 use super::shell::{Job, Shell};
 
 /// The least time between the beginnings of two passes, in milliseconds: letters that come meanwhile
-/// share a read and the entry that removes them.
-const EVERY_MS: u64 = 250;
+/// share a read and the entry that removes them. An index is to be less than a second behind.
+const EVERY_MS: u64 = 500;
 /// The pause after a pass that left letters behind, in milliseconds.
 const AGAIN_MS: u64 = 1_000;
 /// How long a group may take to answer, in milliseconds: as long as it takes to get another leader.

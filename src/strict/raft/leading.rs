@@ -11,8 +11,8 @@ use super::log::Log;
 use super::progress::{Progress, reached};
 use super::{Body, Deed, Message, Raft, Role};
 
-/// How often a leader shows that it is there while its group is awake. That is also how late the
-/// others learn that the last entry is committed.
+/// How often a leader shows that it is there while its group is awake. The others learn that the
+/// last entry is committed with the next one, or within two beats.
 const BEAT_MS: u64 = 100;
 
 /// How many bytes of entries travel in one message.
@@ -487,7 +487,9 @@ impl Raft {
             self.become_role(Role::Follower(Following::default()), deeds);
             return self.wait_for_leader();
         }
-        let is_calm = self.is_calm(leading);
+        // A group that is written again and again stays awake: each entry commits the one before.
+        let is_in_use = !leading.rests && leading.others.iter().any(|other| other.spoken);
+        let is_calm = !is_in_use && self.is_calm(leading);
         let Role::Leader(leading) = &mut self.role else {
             return;
         };

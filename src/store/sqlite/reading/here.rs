@@ -15,6 +15,7 @@ use crate::clock::Stopwatch;
 use crate::protocol::effect::{StoreError, StoreReply, Stored};
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::strict::request::Name;
+use crate::protocol::strict::storage::StrictReply;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::{OpenError, Shared, file_of};
 
@@ -187,6 +188,13 @@ impl Here {
         (group, key): (Partition, &ItemKey),
         name: Option<Name>,
     ) -> Option<Stored> {
+        // A new item needs no snapshot, whose pages would have to be read anew after each commit.
+        let unfiled = &self.shared.unfiled[file_of(group, self.tides.len()) as usize];
+        let is_new = unfiled.place(group, key).is_none() && unfiled.rules_out(group, key);
+        if is_new && self.shared.answers.rule_out(group, name) {
+            let (item, answer) = (None, None);
+            return Some(Ok(StoreReply::Strict(StrictReply::Item { item, answer })));
+        }
         self.with_seat(group, key, |connection, item| {
             self.shared.read_strict(connection, item, name)
         })

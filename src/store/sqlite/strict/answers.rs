@@ -160,6 +160,14 @@ impl Answers {
         self.read().since_us.contains_key(&group)
     }
 
+    /// Whether the file has this group, and certainly no answer to this request.
+    pub fn rule_out(&self, group: Partition, name: Option<Name>) -> bool {
+        let places = self.read();
+        let is_unknown = |name| !places.rows.contains_key(&self.hash(group, name));
+        places.since_us.contains_key(&group)
+            && name.is_none_or(|name| places.damaged.is_empty() && is_unknown(name))
+    }
+
     /// The answer to a request. The reader has to read the item before: see the top of the file.
     pub fn find(
         &self,

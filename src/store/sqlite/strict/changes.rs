@@ -303,7 +303,6 @@ impl Applied {
                     | Command::Forget { .. }
                     | Command::Follow(_)
                     | Command::Raise { .. }
-                    | Command::Together(_)
                     | Command::Drop(_)
                     | Command::Adopt(_)
             );
@@ -379,7 +378,7 @@ impl Applied {
         self.write_notes(tools)?;
         for ((partition, key), fate) in std::mem::take(&mut self.items) {
             let place = match unfiled.place(partition, &key) {
-                None if tools.filter.rules_out(partition, key.as_bytes()) => None,
+                None if unfiled.rules_out(partition, &key) => None,
                 None => {
                     let find = tools.statements.find.get()?;
                     let mut found = find.query((partition.0, key.as_bytes()))?;

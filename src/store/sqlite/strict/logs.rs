@@ -4,8 +4,8 @@
 //! log(id, partition, place, entry)      the entries of all groups, in the order in which they came;
 //!                                       memory knows where those of each group lie
 //! groups(partition, state)              what seldom changes of a group: see `Settled`
-//! applied(block, places)                the last entry that each group has applied, for many
-//!                                       groups in one row, because nearly every commit changes it
+//! applied(block, places)                how far each group has come, for many groups in one row,
+//!                                       because nearly every commit changes it: see `Block`
 //! answers(id, answers)                  what groups remember of requests, see answers.rs
 //! notes(…)                              which items changed, see notes.rs
 //! ```
@@ -63,6 +63,34 @@ struct Settled {
     followed: Followings,
     ended: Ended,
     adopted: Adoptions,
+}
+
+/// What a row of `applied` holds.
+#[derive(Default, Serialize, Deserialize)]
+struct Block {
+    /// The last entry that each group has applied,
+    places: Vec<(Partition, (Index, Term))>,
+    /// and its offset after that, which each entry with several writes raises. Where a row ends
+    /// before these, the offsets of [`Settled`] hold.
+    offsets: Vec<u64>,
+}
+
+impl Block {
+    fn decode(block: u32, row: &[u8]) -> Result<Self, Damage> {
+        let about = block.to_le_bytes();
+        decode(&about, row).or_else(|_| {
+            let (places, offsets) = (decode(&about, row)?, Vec::new());
+            Ok(Block { places, offsets })
+        })
+    }
+
+    /// The last applied entry of a group, and its offset.
+    fn of(&self, group: Partition, settled: &Settled) -> ((Index, Term), u64) {
+        let at = self.places.iter().position(|(other, _)| *other == group);
+        let offset = at.and_then(|at| self.offsets.get(at));
+        let applied = at.map(|at| self.places[at].1).unwrap_or_default();
+        (applied, offset.copied().unwrap_or(settled.offset))
+    }
 }
 
 /// A group, and where its log lies.
@@ -127,16 +155,13 @@ fn no_log(group: Partition, index: Index) -> StoreError {
 /// what is damaged.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError>> {
     let mut logs = Logs::default();
-    let mut applied: BTreeMap<Partition, (Index, Term)> = BTreeMap::new();
+    let mut blocks: BTreeMap<u32, Block> = BTreeMap::new();
     let mut select = connection.prepare("SELECT block, places FROM applied")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
         let block: u32 = row.get(0)?;
-        match decode::<Vec<(Partition, (Index, Term))>>(
-            &block.to_le_bytes(),
-            row.get_ref(1)?.as_blob()?,
-        ) {
-            Ok(places) => applied.extend(places),
+        match Block::decode(block, row.get_ref(1)?.as_blob()?) {
+            Ok(found) => drop(blocks.insert(block, found)),
             Err(damage) => return Ok(Err(damaged(&"what strict groups have applied", &damage))),
         }
     }
@@ -152,12 +177,14 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
                 return Ok(Err(damaged(&what, &damage)));
             }
         };
+        let block = blocks.entry(Logs::block(group)).or_default();
+        let (applied, offset) = block.of(group, &settled);
         let kin = Kin::founded(Group {
             vote: settled.vote,
             members: settled.members,
-            offset: settled.offset,
+            offset,
             forgotten_us: settled.forgotten_us,
-            applied: applied.get(&group).copied().unwrap_or_default(),
+            applied,
             lack: settled.lack,
             followed: settled.followed,
             ended: settled.ended,
@@ -225,16 +252,13 @@ pub fn state(
     };
     let read = || -> Result<State, Damage> {
         let settled: Settled = decode(&group.0.to_le_bytes(), &settled)?;
-        let places: Vec<(Partition, (Index, Term))> = match places {
-            Some(places) => decode(&block.to_le_bytes(), &places)?,
-            None => Vec::new(),
-        };
-        let place = places.iter().find(|(other, _)| *other == group);
+        let block = places.map(|row| Block::decode(block, &row)).transpose()?;
+        let (applied, offset) = block.unwrap_or_default().of(group, &settled);
         Ok(State {
             members: settled.members,
-            offset: settled.offset,
+            offset,
             forgotten_us: settled.forgotten_us,
-            applied: place.map(|(_, applied)| *applied).unwrap_or_default(),
+            applied,
             followed: settled.followed,
             ended: settled.ended,
             adopted: settled.adopted,
@@ -342,10 +366,10 @@ impl Logs {
         let first = Partition(block * BLOCK);
         let last = Partition(block * BLOCK + (BLOCK - 1));
         let groups = self.groups.range(first..=last);
-        let places: Vec<(Partition, (Index, Term))> = groups
-            .map(|(group, kin)| (*group, kin.group.applied))
-            .collect();
-        encode(&block.to_le_bytes(), &places, buffer);
+        let (places, offsets) = groups
+            .map(|(group, kin)| ((*group, kin.group.applied), kin.group.offset))
+            .unzip();
+        encode(&block.to_le_bytes(), &Block { places, offsets }, buffer);
         connection
             .prepare_cached("INSERT OR REPLACE INTO applied(block, places) VALUES(?1, ?2)")?
             .execute((block, &buffer[..]))

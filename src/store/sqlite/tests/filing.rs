@@ -15,7 +15,6 @@ use crate::row;
 use crate::sqlite::reading::walk::Walk;
 use crate::sqlite::unfiled::{self, Bounds};
 use crate::sqlite::writing::batch::Batch;
-use crate::sqlite::writing::filter::Filter;
 use crate::sqlite::writing::tools::Tools;
 
 const PARTITION: Partition = Partition(3);
@@ -95,7 +94,6 @@ struct Place {
     connection: file::Database,
     shared: Shared,
     next_id: i64,
-    filter: Filter,
     _dir: TempDir,
 }
 
@@ -129,7 +127,6 @@ impl Place {
                 lock: Mutex::new(None),
             },
             next_id: 1,
-            filter: Filter::default(),
             _dir: dir,
         }
     }
@@ -145,7 +142,6 @@ impl Place {
         let loaded = loaded.expect("its rows name items");
         self.shared.unfiled = vec![loaded.unfiled];
         self.next_id = loaded.next_id;
-        self.filter = Filter::default();
     }
 
     /// The bytes of all stored rows and hints.
@@ -233,7 +229,6 @@ impl Place {
     /// Makes these changes in one transaction, and returns the answers.
     fn transact(&mut self, changes: &[Change]) -> Vec<Result<StoreReply, StoreError>> {
         let mut tools = Tools::new(&self.connection, self.next_id, 0);
-        std::mem::swap(&mut tools.filter, &mut self.filter);
         self.connection
             .execute_batch("BEGIN IMMEDIATE")
             .expect("begins");
@@ -245,9 +240,11 @@ impl Place {
         let written = batch.write(&self.shared).expect("writes");
         self.connection.execute_batch("COMMIT").expect("commits");
         self.next_id = tools.next_id;
-        std::mem::swap(&mut tools.filter, &mut self.filter);
         if written.asked_in_vain {
-            self.filter.learn(&self.connection).expect("reads");
+            self.unfiled()
+                .filter()
+                .learn(&self.connection)
+                .expect("reads");
         }
         written.tell(self.unfiled(), || {});
         replies

@@ -1,11 +1,13 @@
 //! Tests of the folder for strict tables: when it is there, what survives, and what is damaged.
 
 use super::*;
-use crate::protocol::strict::entry::{Command, Entry};
+use crate::protocol::strict::entry::{Change, Command, Entry};
 use crate::protocol::strict::storage::{Copied, Lack, StrictReply, StrictRequest};
 use crate::sqlite::files::open::OpenError;
 use crate::sqlite::strict::folder;
-use crate::suite::strict::{commit, done, entry, found, look_up, members, name, putting, strict};
+use crate::suite::strict::{
+    commit, done, entry, found, look_up, members, name, putting, strict, wrote,
+};
 use crate::suite::strict_lists::{clean, dropping};
 
 /// The number by which releases tell whether they know what the store has.
@@ -382,4 +384,35 @@ fn strict_tables_can_stay_when_the_rest_is_set_aside() {
     store.close();
     let store = SqliteStore::open(options(&aside, 2, 9)).expect("opens");
     assert_eq!(store.strict().expect("reads").groups, []);
+}
+
+#[test]
+fn versions_go_on_after_an_entry_with_several_writes_and_a_start() {
+    let dir = dir();
+    let writes = ["a", "b", "c"].map(|item| putting(1, item, "one").command.writes()[0].clone());
+    let store = shared(&dir, &[4], &[entry(1, Command::Together(writes.into()))]);
+    store.close();
+    let store = open(&dir, 1);
+    assert_eq!(store.strict().expect("reads").groups[0].offset, 2);
+}
+
+#[test]
+fn a_request_is_remembered_whose_item_was_never_in_the_index() {
+    let dir = dir();
+    let store = shared(&dir, &[4], &[putting(1, "a", "one")]);
+    let log = [wrote(2, "a", Change::Delete), putting(3, "b", "two")];
+    done(&*store, commit(4, &log, &log));
+    let read = |item: &str, request: u64| {
+        let (group, key, name) = (Partition(4), key(item), Some(name(request)));
+        let request = StoreRequest::Strict(StrictRequest::Read { group, key, name });
+        match store.read_now(&request) {
+            Some(Ok(StoreReply::Strict(StrictReply::Item { item, answer }))) => {
+                (item.is_some(), answer.is_some())
+            }
+            other => panic!("not an item: {other:?}"),
+        }
+    };
+    assert_eq!(read("a", 2), (false, true));
+    assert_eq!(read("a", 9), (false, false));
+    assert_eq!(read("b", 9), (true, false));
 }

@@ -221,7 +221,7 @@ impl<'t, 'c> Batch<'t, 'c> {
             Some(_) if self.gone.contains(vacant.key()) => None,
             place => place,
         };
-        if place.is_none() && self.tools.filter.rules_out(partition, key.as_bytes()) {
+        if place.is_none() && self.unfiled.rules_out(partition, key) {
             return Ok(Ok(vacant.insert(Held {
                 id: None,
                 row: None,

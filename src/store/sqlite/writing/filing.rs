@@ -29,9 +29,11 @@ pub fn file(
                 .any(|(of, key)| *of == row.partition && *key == row.key)
         });
     }
+    let mut filter = unfiled.filter();
     for row in &due {
-        tools.filter.add(row.partition, row.key.as_bytes());
+        filter.add(row.partition, row.key.as_bytes());
     }
+    drop(filter);
     let (together, rest) = due.as_chunks::<FILED_TOGETHER>();
     for rows in together {
         let many = tools.statements.file_many.get()?;

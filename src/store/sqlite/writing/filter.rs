@@ -18,7 +18,8 @@
 //! Hash- and Space-Efficient Bloom Filters*, 2007): the cost of a lookup is the access to memory,
 //! and bits all over the filter would need one each.
 //!
-//! Only the file's writer uses the filter, and only it changes the index.
+//! Only the file's writer changes the filter and the index. The leader of a strict item reads it
+//! before each write, and asks the filter first, too.
 
 use std::hash::BuildHasher;
 
@@ -105,7 +106,8 @@ impl Filter {
     }
 
     /// Whether reading more of the index would help.
-    pub fn can_learn(&self) -> bool {
+    #[cfg(test)]
+    fn can_learn(&self) -> bool {
         matches!(self.reading, Reading::After(..))
     }
 

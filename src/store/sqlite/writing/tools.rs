@@ -11,7 +11,6 @@ use std::collections::BTreeSet;
 use rusqlite::{Connection, Statement};
 
 use super::batch::MAX_BATCH_BYTES;
-use super::filter::Filter;
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::TableId;
 use crate::sqlite::older::{self, OlderKeys};
@@ -123,8 +122,6 @@ pub struct Tools<'c> {
     pub statements: Statements<'c>,
     /// The id of the next row that is made.
     pub next_id: i64,
-    /// The keys that the index may have.
-    pub filter: Filter,
     /// Where filing continues.
     pub hand: Hand,
     /// How many rows were filed since `FILED_BELOW` was noted.
@@ -153,7 +150,6 @@ impl<'c> Tools<'c> {
         Tools {
             statements: Statements::new(connection),
             next_id,
-            filter: Filter::default(),
             hand: Hand::default(),
             filed_since_note: 0,
             buffer: Vec::new(),

@@ -448,11 +448,13 @@ impl<'c> Writer<'c> {
     /// Has the filter read some of the index, if it would have spared a lookup. Runs after the
     /// answers were given.
     fn learn_if_due(&mut self) {
-        if !std::mem::take(&mut self.asked_in_vain) || !self.tools.filter.can_learn() {
+        if !std::mem::take(&mut self.asked_in_vain) {
             return;
         }
-        if let Err(error) = self.tools.filter.learn(self.connection) {
-            let file = self.post.file;
+        let file = self.post.file;
+        let unfiled = &self.post.shared.unfiled[file as usize];
+        let learned = unfiled.filter().learn(self.connection);
+        if let Err(error) = learned {
             tracing::warn!(file, %error, "the index cannot be read whole; all rows are looked for in it");
             self.post.shared.suspect(file, &error);
         }

@@ -140,7 +140,7 @@ fn broken_variants_are_found() {
         ReadOvertakesEntry,
         VersionGoesBack,
     ] {
-        is_found(variant, Plan::ROUGH, 100, 6_000);
+        is_found(variant, Plan::ROUGH, 500, 6_000);
     }
 }
 
