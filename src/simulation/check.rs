@@ -230,7 +230,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         check_replicas(run, item, &set)?;
         let checked = match run.items[item].table.kind {
             kind @ Kind::Register { .. } => {
-                let forgets = forgets(kind, &set);
+                let forgets = forgets(kind, &set) || may_lose_keys(run, item);
                 check_register(&run.items[item], &set, forgets, run.world.now_ms).and_then(|()| {
                     match forgets || run.plan.sends_late {
                         // A write that is repeated late may be carried out only then.
@@ -279,6 +279,14 @@ fn check_strict(run: &mut Run) -> Result<(), Violation> {
         Some(clients) => clients.check(&mut run.world, has_order, has_time),
         None => Ok(()),
     }
+}
+
+/// Whether a write may have been repeated when none of the nodes that knew its key was an owner any
+/// more: older keys stay behind when an item moves.
+fn may_lose_keys(run: &Run, item: usize) -> bool {
+    let moves = [FaultKind::Join, FaultKind::Leave, FaultKind::Remove];
+    let counts = moves.iter().filter_map(|kind| run.nemesis.counts.get(kind));
+    run.plan.sends_late && counts.sum::<u64>() >= u64::from(run.items[item].table.n)
 }
 
 type Checked = Result<(), (u8, String)>;

@@ -40,6 +40,16 @@ impl World {
     pub(super) fn true_us(&self) -> u64 {
         BEGINNING_US + self.now_ms * 1_000
     }
+
+    /// Whether a node's shared clock is behind: it has heard of just one other clock since it started,
+    /// and goes by the slower of the two.
+    pub(super) fn has_slow_time(&self) -> bool {
+        let times_us =
+            (0..self.len()).filter_map(|it| Some(self.machine(it)?.shared_us(self.now(it))));
+        times_us
+            .min()
+            .is_some_and(|time_us| time_us + CLOSE_MS * 1_000 < self.true_us())
+    }
 }
 
 impl Write {
@@ -97,6 +107,7 @@ pub(super) fn back(history: &History, shown: &[usize]) -> Option<usize> {
     let begins_anew = |(number, write): (usize, &Write)| {
         let earlier = &history.writes[..number];
         let lives = write.value.is_some() && write.acknowledged && write.survives;
+        let lives = lives && !write.meets_slow_time;
         (lives && earlier.iter().all(|other| other.is_over(write.asked_ms))).then_some(number)
     };
     let anew = history

@@ -51,6 +51,8 @@ pub struct Write {
     pub asked_ms: u64,
     /// When the write ends, by the world's time.
     pub ends_ms: Option<u64>,
+    /// Whether some node's time was behind when it was sent, so that what had ended was there for it.
+    pub meets_slow_time: bool,
 }
 
 /// A write that only owners acknowledged.

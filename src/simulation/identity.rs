@@ -14,7 +14,7 @@ use crate::protocol::id::NodeId;
 use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use crate::protocol::membership::admission::{Applicant, Life, Past, Replies, Reply, Verdict};
 use crate::protocol::membership::lease::{LEASE_RECORD, Lease};
-use crate::protocol::membership::{Identity, Persisted, Status};
+use crate::protocol::membership::{Fault, Identity, Persisted, Status};
 use crate::store::Store;
 
 /// How often a running node checks whether it may stay, and a waiting one asks for admission.
@@ -146,6 +146,11 @@ impl World {
             }
             Verdict::Refuse(fault) => {
                 self.tell(None, || format!("{name} is refused: {fault}"));
+                if matches!(fault, Fault::Removed) && self.nodes[node].standing == Standing::Leaving
+                {
+                    // It had left, and lost power before its own disk knew that.
+                    self.nodes[node].standing = Standing::Gone;
+                }
                 None
             }
             Verdict::Ask(_) => unreachable!("everyone was asked"),

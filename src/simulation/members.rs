@@ -3,6 +3,7 @@
 //! Promises: a node that left or was removed is never started again, and does not count; a dead
 //! node that is to be removed is removed as soon as some node takes it for dead.
 
+use super::detection::End;
 use super::disk::{held_hints, set_of};
 use super::{NO_UPKEEP, World};
 use crate::protocol::id::{ItemKey, Partition, Position};
@@ -10,6 +11,9 @@ use crate::protocol::layout::Layout;
 use crate::protocol::machine::{Machine, Upkeep};
 use crate::protocol::membership::Status;
 use crate::protocol::merkle::Sum;
+
+/// After this time gossip would have told everybody that a node has left.
+const UNHEARD_MS: u64 = 30_000;
 
 /// A node's relation to the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -83,8 +87,9 @@ impl World {
             self.leave(by);
         }
         for node in 0..self.nodes.len() {
-            if self.nodes[node].standing != Standing::Condemned
-                || self.nodes[by].standing != Standing::Member
+            if self.nodes[by].standing != Standing::Member
+                || self.nodes[node].standing != Standing::Condemned
+                    && !self.has_left_unheard(node, by)
             {
                 continue;
             }
@@ -101,6 +106,19 @@ impl World {
                 self.nodes[node].standing = Standing::Gone;
             }
         }
+    }
+
+    /// Whether a node died in the moment in which it left, and this one has long been waiting for it.
+    /// Its operator removes it then.
+    fn has_left_unheard(&self, node: usize, by: usize) -> bool {
+        let sim = &self.nodes[node];
+        let is_long_dead = |end: End| self.now_ms > end.at_ms + UNHEARD_MS;
+        if sim.standing != Standing::Gone || !sim.end.is_some_and(is_long_dead) {
+            return false;
+        }
+        let machine = self.machine(by).into_iter();
+        let mut members = machine.flat_map(|it| it.membership().members());
+        members.any(|it| it.node == sim.identity.node && it.status != Status::Removed)
     }
 
     /// Sets the upkeep of every node.

@@ -375,6 +375,7 @@ impl Run {
             survives: false,
             asked_ms: self.world.now_ms,
             ends_ms,
+            meets_slow_time: self.plan.expires && self.world.has_slow_time(),
         });
         let seen = held.seen;
         let ask = match value {
@@ -499,7 +500,8 @@ impl Run {
                     history.lines_acknowledged.insert(line);
                 }
             }
-            (Asked::Add { amount, twice }, Response::Value(_)) => {
+            // A repetition gets siblings from a node whose modules fail.
+            (Asked::Add { amount, twice }, Response::Value(_) | Response::Siblings { .. }) => {
                 self.acknowledged += 1;
                 history.on_addition(amount, twice, survives);
             }
