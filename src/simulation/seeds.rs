@@ -127,6 +127,13 @@ pub const FAILED: &[Failed] = &[
         lasts_ms: 60_000,
         found: "a question that the network repeated: one copy was refused, the other carried out",
     },
+    Failed {
+        seed: 2007,
+        tempo: Tempo::Hectic,
+        faults: "one-way,partition,clog,slow-node,pause,kill,clock-drift,leave,wrong-name",
+        lasts_ms: 6_000,
+        found: "a new owner that counted as filled by nobody, because the old ones were down in turns",
+    },
 ];
 
 /// All plans that every build plays, with their seeds.

@@ -5,7 +5,7 @@
 //! wiped or restored from an old copy, or it found damaged rows. For each partition and class
 //! concerned, the node needs a complete session with every live owner that began after the need was
 //! known. Promises: a layout counts as synced only when that is done; the node waits for an owner
-//! that is down only where no other one is alive; it gives up a damaged row only when none of the
+//! that is down only where no other one has filled it; it gives up a damaged row only when none of the
 //! other owners has it.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -237,9 +237,9 @@ impl Refill {
         }
     }
 
-    /// Gives up a source that is down if another one is alive, which may be this node itself: a
-    /// write that W nodes acknowledged lies on more than one. Also gives up a source that was
-    /// removed.
+    /// Gives up a source that is down once another one has given its rows, or this node is one itself:
+    /// a write that W nodes acknowledged lies on more than one. That another one is alive is not enough:
+    /// they may be down in turns. Also gives up a source that was removed.
     fn drop_dead_sources(&mut self, io: &Io<'_>) {
         let cluster = io.cluster;
         let Some(reading) = cluster.reading_ring() else {
@@ -258,9 +258,15 @@ impl Refill {
         for difference in dead {
             let sources = owners(reading, difference.partition, difference.class);
             let filled = cluster.membership.is_filled();
-            let another = sources
-                .iter()
-                .any(|&node| cluster.is_up(node) && (node != io.me || filled));
+            let has_given = |node: NodeId| {
+                let other = Difference::new(node, difference.partition, difference.class);
+                let is_open = self.tasks.get(&other).is_some_and(|task| task.layout);
+                !is_open && !cluster.membership.is_removed(node)
+            };
+            let another = sources.iter().any(|&node| match node == io.me {
+                true => filled,
+                false => has_given(node),
+            });
             if another || cluster.membership.is_removed(difference.peer) {
                 self.remove(difference);
             }
