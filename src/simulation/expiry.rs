@@ -41,14 +41,16 @@ impl World {
         BEGINNING_US + self.now_ms * 1_000
     }
 
-    /// Whether a node's shared clock is behind: it has heard of just one other clock since it started,
-    /// and goes by the slower of the two.
+    /// Whether a node's shared clock is behind: since it started it has heard of no other clock, or of
+    /// just one, and goes by the slower of the two.
     pub(super) fn has_slow_time(&self) -> bool {
-        let times_us =
-            (0..self.len()).filter_map(|it| Some(self.machine(it)?.shared_us(self.now(it))));
-        times_us
-            .min()
-            .is_some_and(|time_us| time_us + CLOSE_MS * 1_000 < self.true_us())
+        (0..self.len()).any(|node| {
+            let now = self.now(node);
+            self.machine(node).is_some_and(|machine| {
+                machine.membership().shared_clock_us(now).is_none()
+                    || machine.shared_us(now) + CLOSE_MS * 1_000 < self.true_us()
+            })
+        })
     }
 }
 
