@@ -166,7 +166,7 @@ pub struct Unfiled {
     /// How many times rows were removed from here.
     forgotten: AtomicU64,
     /// The keys that the index may have. A row is added there before it is removed from here.
-    filter: Box<RwLock<Filter>>,
+    filter: RwLock<Filter>,
 }
 
 impl Unfiled {
@@ -176,7 +176,7 @@ impl Unfiled {
             bounds,
             rows: RwLock::default(),
             forgotten: AtomicU64::new(0),
-            filter: Box::default(),
+            filter: RwLock::default(),
         }
     }
 

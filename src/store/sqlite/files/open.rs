@@ -239,7 +239,7 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
         let (connection, loaded) = match found {
             Found::Sound {
                 connection, loaded, ..
-            } => (connection, loaded),
+            } => (connection, *loaded),
             _ => {
                 let connection = make(dir, file, options.max_file_bytes, numbers)?;
                 let bounds = Bounds {

@@ -38,7 +38,7 @@ pub enum Found {
         connection: Database,
         lost: bool,
         /// The rows that its index lacks.
-        loaded: Loaded,
+        loaded: Box<Loaded>,
     },
     /// The file is damaged beyond repair, with the reason.
     Damaged(String),
@@ -128,7 +128,7 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
         Ok(Ok(loaded)) => Ok(Found::Sound {
             connection,
             lost,
-            loaded,
+            loaded: Box::new(loaded),
         }),
         Ok(Err(damage)) => Ok(Found::Damaged(damage)),
         Err(error) if is_damage(&error) => Ok(Found::Damaged(error.to_string())),
