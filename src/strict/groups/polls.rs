@@ -10,14 +10,15 @@
 //! leader's own term. As long as the node says the same count, that member is in the same term, and
 //! has voted for nobody else. One question to the node, a *poll*, serves the reads of all groups that
 //! were there before it. It begins when the node has taken in all that came at the same time: else the
-//! first of ten reads would have a poll of its own.
+//! first of ten reads would have a poll of its own. It does not wait for the answers to earlier polls,
+//! so a read takes one round trip, and the two nodes do not put each other to sleep in turns.
 //!
 //! If the node says another count, or nothing for a while, the groups ask their members.
 //!
 //! Promises: a read is answered only after a poll that began when its item had been read, or after a
 //! round of confirmations of its group.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 
 use serde::{Deserialize, Serialize};
 
@@ -32,6 +33,10 @@ use super::{Groups, Reply};
 /// How long the answer to a poll may take, in milliseconds: it comes from memory, so later the node
 /// is in trouble, and the groups ask all their members.
 const POLL_MS: u64 = 20;
+
+/// How many polls of one node may be under way. A node that answers slowly gets no more, and later
+/// reads share the next one.
+const MAX_POLLS: usize = 4;
 
 /// What a node says about the terms of all its members, see [`Terms::said`].
 pub(in super::super) type Count = u64;
@@ -110,27 +115,33 @@ pub(super) struct Read {
     pub ready: Ready,
 }
 
+/// A poll that is under way.
+#[derive(Debug)]
+struct Poll {
+    number: u64,
+    since_ms: u64,
+    reads: Vec<Read>,
+}
+
 /// What one other node is asked.
 #[derive(Debug, Default)]
-struct Poll {
-    /// The number of the poll that is under way, and since when it is.
-    asked: Option<(u64, u64)>,
-    reads: Vec<Read>,
+struct Polled {
+    /// The oldest one first.
+    under_way: VecDeque<Poll>,
     /// Reads that came later, for the next poll.
     next: Vec<Read>,
 }
 
-impl Poll {
+impl Polled {
     fn is_due(&self) -> bool {
-        self.asked.is_none() && !self.next.is_empty()
+        self.under_way.len() < MAX_POLLS && !self.next.is_empty()
     }
 }
 
 /// The polls of this node.
 #[derive(Debug)]
 pub(super) struct Polls {
-    /// By the node that is asked.
-    polls: BTreeMap<NodeId, Poll>,
+    nodes: BTreeMap<NodeId, Polled>,
     last: u64,
 }
 
@@ -138,57 +149,58 @@ impl Polls {
     /// `last` is random, so that no answer to an earlier life of this process counts.
     pub fn new(last: u64) -> Self {
         Polls {
-            polls: BTreeMap::new(),
+            nodes: BTreeMap::new(),
             last: last >> 1,
         }
     }
 
     pub fn add(&mut self, read: Read) {
-        let poll = self.polls.entry(read.voucher.by.node).or_default();
-        poll.next.push(read);
+        let polled = self.nodes.entry(read.voucher.by.node).or_default();
+        polled.next.push(read);
     }
 
     pub fn is_busy(&self) -> bool {
-        self.polls.values().any(|poll| poll.asked.is_some())
+        self.nodes.values().any(|it| !it.under_way.is_empty())
     }
 
     /// Whether a poll could begin.
     pub fn has_gathered(&self) -> bool {
-        self.polls.values().any(Poll::is_due)
+        self.nodes.values().any(Polled::is_due)
     }
 
     /// Begins a poll of each node that is to be asked, and gives its number.
     pub fn begin(&mut self, now_ms: u64, mut ask: impl FnMut(NodeId, u64)) {
-        for (node, poll) in &mut self.polls {
-            if poll.is_due() {
+        for (node, polled) in &mut self.nodes {
+            if polled.is_due() {
                 self.last += 1;
-                poll.asked = Some((self.last, now_ms));
-                poll.reads = std::mem::take(&mut poll.next);
+                polled.under_way.push_back(Poll {
+                    number: self.last,
+                    since_ms: now_ms,
+                    reads: std::mem::take(&mut polled.next),
+                });
                 ask(*node, self.last);
             }
         }
     }
 
-    /// The reads to which this is the answer.
+    /// The reads to which this is the answer: those of its poll, and of all that began before.
     fn end(&mut self, from: NodeId, number: u64) -> Vec<Read> {
-        let poll = self.polls.get_mut(&from);
-        let poll = poll.filter(|poll| poll.asked.is_some_and(|(asked, _)| asked == number));
-        poll.map_or_else(Vec::new, |poll| {
-            poll.asked = None;
-            std::mem::take(&mut poll.reads)
-        })
+        let Some(Polled { under_way, .. }) = self.nodes.get_mut(&from) else {
+            return Vec::new();
+        };
+        let place = under_way.iter().position(|poll| poll.number == number);
+        let ended = under_way.drain(..place.map_or(0, |place| place + 1));
+        ended.flat_map(|poll| poll.reads).collect()
     }
 
-    /// Returns the reads that wait for nodes of which this is so.
+    /// Returns the reads that wait for nodes of whose oldest poll this is so.
     fn give_up(&mut self, is_lost: impl Fn(NodeId, u64) -> bool) -> Vec<Read> {
         let mut lost = Vec::new();
-        for (node, poll) in &mut self.polls {
-            let asked = poll
-                .asked
-                .take_if(|(_, since_ms)| is_lost(*node, *since_ms));
-            if asked.is_some() {
-                lost.append(&mut poll.reads);
-                lost.append(&mut poll.next);
+        for (node, polled) in &mut self.nodes {
+            let oldest = polled.under_way.front();
+            if oldest.is_some_and(|poll| is_lost(*node, poll.since_ms)) {
+                lost.extend(polled.under_way.drain(..).flat_map(|poll| poll.reads));
+                lost.append(&mut polled.next);
             }
         }
         lost
@@ -271,5 +283,53 @@ impl Groups {
             };
             group.end_read(&mut self.shell, read, count);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::request::Response;
+    use super::super::shell::Asker;
+    use super::*;
+
+    const NODE: NodeId = NodeId(2);
+
+    /// Has a read wait, and returns the number of the poll that begins for it.
+    fn poll(polls: &mut Polls, question: u64) -> Option<u64> {
+        let (node, life) = (NODE, 1);
+        polls.add(Read {
+            group: Partition(0),
+            reign: 0,
+            voucher: Voucher {
+                by: Member { node, life },
+                count: 1,
+            },
+            ready: Ready {
+                asker: Asker { node, question },
+                response: Response::Item(None),
+                is_logged: false,
+            },
+        });
+        let mut begun = None;
+        polls.begin(0, |_, number| begun = Some(number));
+        begun
+    }
+
+    fn questions(reads: &[Read]) -> Vec<u64> {
+        reads.iter().map(|it| it.ready.asker.question).collect()
+    }
+
+    #[test]
+    fn an_answer_serves_the_reads_before_its_poll_and_no_later_one() {
+        let mut polls = Polls::new(1_000);
+        let numbers: Vec<u64> = (0..6).filter_map(|read| poll(&mut polls, read)).collect();
+        assert_eq!(numbers.len(), MAX_POLLS);
+        let of_another_life = numbers[3] + 1_000;
+        assert_eq!(questions(&polls.end(NODE, of_another_life)), [0; 0]);
+        assert_eq!(questions(&polls.end(NODE, numbers[1])), [0, 1]);
+        assert_eq!(questions(&polls.end(NODE, numbers[0])), [0; 0]);
+        assert!(polls.has_gathered());
+        assert_eq!(questions(&polls.give_up(|_, _| true)), [2, 3, 4, 5]);
+        assert!(!polls.is_busy());
     }
 }

@@ -188,10 +188,11 @@ impl Here {
         (group, key): (Partition, &ItemKey),
         name: Option<Name>,
     ) -> Option<Stored> {
-        // A new item needs no snapshot, whose pages would have to be read anew after each commit.
+        // A write of a new item needs no snapshot, whose pages would have to be read anew after each
+        // commit. Reads, which have no names, mostly find their items, and would look in vain.
         let unfiled = &self.shared.unfiled[file_of(group, self.tides.len()) as usize];
-        let is_new = unfiled.place(group, key).is_none() && unfiled.rules_out(group, key);
-        if is_new && self.shared.answers.rule_out(group, name) {
+        let is_new = || unfiled.place(group, key).is_none() && unfiled.rules_out(group, key);
+        if name.is_some_and(|name| is_new() && self.shared.answers.rule_out(group, name)) {
             let (item, answer) = (None, None);
             return Some(Ok(StoreReply::Strict(StrictReply::Item { item, answer })));
         }

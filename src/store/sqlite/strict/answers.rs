@@ -161,11 +161,11 @@ impl Answers {
     }
 
     /// Whether the file has this group, and certainly no answer to this request.
-    pub fn rule_out(&self, group: Partition, name: Option<Name>) -> bool {
+    pub fn rule_out(&self, group: Partition, name: Name) -> bool {
         let places = self.read();
-        let is_unknown = |name| !places.rows.contains_key(&self.hash(group, name));
         places.since_us.contains_key(&group)
-            && name.is_none_or(|name| places.damaged.is_empty() && is_unknown(name))
+            && places.damaged.is_empty()
+            && !places.rows.contains_key(&self.hash(group, name))
     }
 
     /// The answer to a request. The reader has to read the item before: see the top of the file.
