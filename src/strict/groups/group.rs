@@ -69,8 +69,6 @@ pub(super) struct Group {
     /// The call that the shell's list of deadlines has for this group.
     deadline_ms: Option<u64>,
     pub deeds: Vec<Deed>,
-    /// An empty list, kept for its room.
-    spare: Vec<Deed>,
     /// What this step has for the store.
     pub work: Option<Box<Work>>,
     troubles: Troubles,
@@ -138,7 +136,6 @@ impl Group {
             operating: BTreeMap::new(),
             deadline_ms: None,
             deeds: Vec::new(),
-            spare: Vec::new(),
             work: None,
             troubles: Troubles::default(),
             stored: saved.applied,
@@ -193,12 +190,11 @@ impl Group {
     /// Carries out all deeds, also those that come of it, and gives the store its part at once.
     pub fn carry_out(&mut self, shell: &mut Shell) {
         while !self.deeds.is_empty() || self.waits.wants_round() {
-            // What comes of these deeds is carried out after them.
-            let mut deeds = std::mem::replace(&mut self.deeds, std::mem::take(&mut self.spare));
-            for deed in deeds.drain(..) {
+            // What comes of these deeds is carried out after them. The list's room is not kept: by
+            // this group's next turn it has left the processor's cache, unlike room that was just freed.
+            for deed in std::mem::take(&mut self.deeds) {
                 self.carry_out_one(shell, deed);
             }
-            self.spare = deeds;
             if self.waits.wants_round() {
                 let number = self.raft.confirm(shell.now_ms(), &mut self.deeds);
                 self.waits.begin(number);

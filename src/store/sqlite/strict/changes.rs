@@ -205,8 +205,8 @@ pub struct Applied {
     answers: Vec<(Partition, Answer)>,
     /// Notes of changes that were copied.
     notes: Vec<(Partition, Vec<Note>)>,
-    /// The blocks of the groups that applied something.
-    blocks: BTreeSet<u32>,
+    /// The groups that applied something.
+    moved: BTreeSet<Partition>,
     /// Groups that were founded, or forgot requests.
     pub remember_since: Vec<(Partition, u64)>,
 }
@@ -327,7 +327,7 @@ impl Applied {
             self.remember_since.push((partition, group.forgotten_us));
         }
         if !commit.apply.is_empty() {
-            self.blocks.insert(Logs::block(partition));
+            self.moved.insert(partition);
         }
         is_unsettled
     }
@@ -345,7 +345,7 @@ impl Applied {
         if !copied.notes.is_empty() {
             self.notes.push((group, copied.notes.clone()));
         }
-        self.blocks.insert(Logs::block(group));
+        self.moved.insert(group);
     }
 
     /// Notes which items changed, for groups that want this, and takes over copied notes.
@@ -371,7 +371,7 @@ impl Applied {
         shared: &Shared,
     ) -> rusqlite::Result<Rows> {
         let mut rows = Rows::default();
-        if self.blocks.is_empty() {
+        if self.moved.is_empty() {
             // No strict group applied anything.
             return Ok(rows);
         }
@@ -426,10 +426,8 @@ impl Applied {
             let (statements, buffer) = (&mut tools.statements, &mut tools.buffer);
             let kept = &mut groups.answers;
             kept.keep(statements, &shared.answers, &self.answers, buffer)?;
-            let connection = statements.connection;
-            for block in std::mem::take(&mut self.blocks) {
-                groups.logs.note_applied(connection, block, buffer)?;
-            }
+            let moved = std::mem::take(&mut self.moved);
+            (groups.logs).note_applied(statements.connection, moved, buffer)?;
         }
         Ok(rows)
     }

@@ -4,8 +4,7 @@
 //! log(id, partition, place, entry)      the entries of all groups, in the order in which they came;
 //!                                       memory knows where those of each group lie
 //! groups(partition, state)              what seldom changes of a group: see `Settled`
-//! applied(block, places)                how far each group has come, for many groups in one row,
-//!                                       because nearly every commit changes it: see `Block`
+//! applied(block, places)                how far each group has come, see applied.rs
 //! answers(id, answers)                  what groups remember of requests, see answers.rs
 //! notes(…)                              which items changed, see notes.rs
 //! ```
@@ -13,13 +12,14 @@
 //! Items lie in the tables that every file of the store has. Entries that a group does not need any
 //! more are deleted many at a time, since neighbours share pages.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize};
 
+use super::applied::{self, Reached, Recent};
 use super::bytes::{decode, encode};
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
@@ -40,9 +40,6 @@ pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS applied(block INTEGER PRIMARY KEY, places BLOB NOT NULL);
     CREATE TABLE IF NOT EXISTS answers(id INTEGER PRIMARY KEY, answers BLOB NOT NULL);
 ";
-
-/// How many groups share a row of `applied`: some hundred bytes, which cost less than a statement.
-const BLOCK: u32 = 64;
 
 /// How many entries are deleted at a time: this takes a millisecond or two.
 const DELETED_TOGETHER: usize = 2_048;
@@ -65,31 +62,11 @@ struct Settled {
     adopted: Adoptions,
 }
 
-/// What a row of `applied` holds.
-#[derive(Default, Serialize, Deserialize)]
-struct Block {
-    /// The last entry that each group has applied,
-    places: Vec<(Partition, (Index, Term))>,
-    /// and its offset after that, which each entry with several writes raises. Where a row ends
-    /// before these, the offsets of [`Settled`] hold.
-    offsets: Vec<u64>,
-}
-
-impl Block {
-    fn decode(block: u32, row: &[u8]) -> Result<Self, Damage> {
-        let about = block.to_le_bytes();
-        decode(&about, row).or_else(|_| {
-            let (places, offsets) = (decode(&about, row)?, Vec::new());
-            Ok(Block { places, offsets })
-        })
-    }
-
-    /// The last applied entry of a group, and its offset.
-    fn of(&self, group: Partition, settled: &Settled) -> ((Index, Term), u64) {
-        let at = self.places.iter().position(|(other, _)| *other == group);
-        let offset = at.and_then(|at| self.offsets.get(at));
-        let applied = at.map(|at| self.places[at].1).unwrap_or_default();
-        (applied, offset.copied().unwrap_or(settled.offset))
+impl Settled {
+    /// The last entry that the group has applied, and its offset after that.
+    fn with(&self, reached: Option<Reached>) -> ((Index, Term), u64) {
+        let Reached { entry, offset } = reached.unwrap_or_default();
+        (entry, offset.unwrap_or(self.offset))
     }
 }
 
@@ -124,6 +101,7 @@ impl Kin {
 #[derive(Debug, Default)]
 pub struct Logs {
     pub groups: BTreeMap<Partition, Kin>,
+    recent: Recent,
     next_id: i64,
     /// Rows of entries that nobody needs.
     released: Vec<i64>,
@@ -155,16 +133,11 @@ fn no_log(group: Partition, index: Index) -> StoreError {
 /// what is damaged.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError>> {
     let mut logs = Logs::default();
-    let mut blocks: BTreeMap<u32, Block> = BTreeMap::new();
-    let mut select = connection.prepare("SELECT block, places FROM applied")?;
-    let mut rows = select.query([])?;
-    while let Some(row) = rows.next()? {
-        let block: u32 = row.get(0)?;
-        match Block::decode(block, row.get_ref(1)?.as_blob()?) {
-            Ok(found) => drop(blocks.insert(block, found)),
-            Err(damage) => return Ok(Err(damaged(&"what strict groups have applied", &damage))),
-        }
-    }
+    let (reached, recent) = match applied::load(connection)? {
+        Ok(loaded) => loaded,
+        Err(damage) => return Ok(Err(damaged(&"what strict groups have applied", &damage))),
+    };
+    logs.recent = recent;
     let mut select = connection.prepare("SELECT partition, state FROM groups")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -177,8 +150,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
                 return Ok(Err(damaged(&what, &damage)));
             }
         };
-        let block = blocks.entry(Logs::block(group)).or_default();
-        let (applied, offset) = block.of(group, &settled);
+        let (applied, offset) = settled.with(reached.get(&group).copied());
         let kin = Kin::founded(Group {
             vote: settled.vote,
             members: settled.members,
@@ -240,20 +212,15 @@ pub fn state(
     connection: &Connection,
     group: Partition,
 ) -> rusqlite::Result<Result<Option<State>, StoreError>> {
-    let row = |sql, number: u32| -> rusqlite::Result<Option<Vec<u8>>> {
-        let mut select = connection.prepare_cached(sql)?;
-        select.query_row([number], |row| row.get(0)).optional()
-    };
-    let settled = row("SELECT state FROM groups WHERE partition = ?1", group.0)?;
-    let block = Logs::block(group);
-    let places = row("SELECT places FROM applied WHERE block = ?1", block)?;
+    let mut select = connection.prepare_cached("SELECT state FROM groups WHERE partition = ?1")?;
+    let settled: Option<Vec<u8>> = select.query_row([group.0], |row| row.get(0)).optional()?;
+    let reached = applied::read(connection, group)?;
     let Some(settled) = settled else {
         return Ok(Ok(None));
     };
     let read = || -> Result<State, Damage> {
         let settled: Settled = decode(&group.0.to_le_bytes(), &settled)?;
-        let block = places.map(|row| Block::decode(block, &row)).transpose()?;
-        let (applied, offset) = block.unwrap_or_default().of(group, &settled);
+        let (applied, offset) = settled.with(reached?);
         Ok(State {
             members: settled.members,
             offset,
@@ -351,29 +318,16 @@ impl Logs {
         Ok(true)
     }
 
-    /// The block of a group, see [`Logs::note_applied`].
-    pub fn block(group: Partition) -> u32 {
-        group.0 / BLOCK
-    }
-
-    /// Writes how far the groups of a block have applied their logs.
+    /// Writes how far these groups have applied their logs.
     pub fn note_applied(
-        &self,
+        &mut self,
         connection: &Connection,
-        block: u32,
+        groups: BTreeSet<Partition>,
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
-        let first = Partition(block * BLOCK);
-        let last = Partition(block * BLOCK + (BLOCK - 1));
-        let groups = self.groups.range(first..=last);
-        let (places, offsets) = groups
-            .map(|(group, kin)| ((*group, kin.group.applied), kin.group.offset))
-            .unzip();
-        encode(&block.to_le_bytes(), &Block { places, offsets }, buffer);
-        connection
-            .prepare_cached("INSERT OR REPLACE INTO applied(block, places) VALUES(?1, ?2)")?
-            .execute((block, &buffer[..]))
-            .map(drop)
+        let known = &self.groups;
+        let reached = |group| known.get(&group).map(|kin| Reached::of(&kin.group));
+        self.recent.note(connection, groups, reached, buffer)
     }
 
     /// Writes entries to the log of a group that has them all before, and deletes those that they

@@ -10,6 +10,7 @@
 //! refuse the data directory.
 
 pub mod answers;
+mod applied;
 pub mod bytes;
 pub mod changes;
 pub mod cleaning;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::protocol::strict::entry::{Change, Command, Entry};
-use crate::protocol::strict::storage::{Copied, Lack, StrictReply, StrictRequest};
+use crate::protocol::strict::storage::{Copied, Lack, Mark, StrictReply, StrictRequest};
 use crate::sqlite::files::open::OpenError;
 use crate::sqlite::strict::folder;
 use crate::suite::strict::{
@@ -415,4 +415,40 @@ fn a_request_is_remembered_whose_item_was_never_in_the_index() {
     assert_eq!(read("a", 2), (false, true));
     assert_eq!(read("a", 9), (false, false));
     assert_eq!(read("b", 9), (true, false));
+}
+
+#[test]
+fn how_far_each_of_many_groups_has_come_is_known_whichever_moved_on_last() {
+    let dir = dir();
+    let groups: Vec<u32> = (0..150).collect();
+    let mut store = shared(&dir, &groups, &[]);
+    let mut expected = vec![0; groups.len()];
+    // Fewer groups than a row holds move on between two starts, and more.
+    for (step, count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
+        for group in (0..count).map(|turn| turn * step % 150) {
+            expected[group as usize] += 1;
+            let log = [entry(expected[group as usize], Command::Begin)];
+            done(&*store, commit(group, &log, &log));
+        }
+        let read = groups.iter().map(|group| {
+            let (group, from, max_bytes) = (Partition(*group), Mark::State, 0);
+            match strict(
+                &*store,
+                StrictRequest::Page {
+                    group,
+                    from,
+                    max_bytes,
+                },
+            ) {
+                Ok(StrictReply::Page(page)) => page.state.applied.0,
+                other => panic!("not a page: {other:?}"),
+            }
+        });
+        assert_eq!(read.collect::<Vec<_>>(), expected);
+        store.close();
+        store = open(&dir, 1);
+        let kept = store.strict().expect("reads").groups;
+        let kept: Vec<u64> = kept.iter().map(|group| group.applied.0).collect();
+        assert_eq!(kept, expected);
+    }
 }
