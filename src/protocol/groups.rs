@@ -175,6 +175,12 @@ impl Strict {
             is_first: io.cluster.membership.is_first_seed(),
         };
         self.step(io, wanted);
+        // The detector forgets a node that is removed, perhaps before it has missed it.
+        let members = io.cluster.membership.members();
+        let removed = members.filter(|member| member.status == Status::Removed);
+        for node in removed.map(|member| member.node).collect::<Vec<_>>() {
+            self.on_away(io, node);
+        }
     }
 
     /// Hands an event to the groups, and carries out what they ask for.

@@ -20,6 +20,7 @@ use crate::protocol::catalog::Digest;
 use crate::protocol::dot::Dot;
 use crate::protocol::effect::{JobId, StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, Partition};
+use crate::protocol::membership::lease::LEASE_RECORD;
 use crate::protocol::replica::{Mutation, Outcome};
 use crate::protocol::sabotage::{Variant, broken};
 use crate::protocol::siblings::SiblingSet;
@@ -55,7 +56,7 @@ pub(super) struct Disk {
     answered_ms: u64,
     /// Whether writes fail because there is no room.
     pub full: bool,
-    /// Whether it was too full for the last of the node's own records.
+    /// Whether it was too full for one of the node's own records since it took the last lease.
     pub was_full: bool,
     /// The percentage of reads that fail.
     pub failing_reads: u64,
@@ -234,14 +235,17 @@ impl World {
                 request,
                 StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. }
             );
-            let is_record = matches!(request, StoreRequest::PutMeta { .. });
+            let record = match &request {
+                StoreRequest::PutMeta { name, .. } => Some(*name),
+                _ => None,
+            };
             let reply = if self.nodes[node].disk.full && !looks {
                 Err(StoreError::Full)
             } else {
                 self.change(node, request)
             };
-            if is_record {
-                self.on_recorded(node);
+            if let Some(name) = record {
+                self.on_recorded(node, name);
             }
             self.answer_from_store(node, job, reply);
             self.sync_sometimes(node);
@@ -250,9 +254,9 @@ impl World {
 
     /// A store has written one of its node's own records, or had no room for it. Beside strict
     /// tables it syncs them under any durability.
-    pub(super) fn on_recorded(&mut self, node: usize) {
+    pub(super) fn on_recorded(&mut self, node: usize, name: &str) {
         let disk = &mut self.nodes[node].disk;
-        disk.was_full = disk.full;
+        disk.was_full = disk.full || disk.was_full && name != LEASE_RECORD;
         let is_synced = !self.strict_places.is_empty() && !disk.lies;
         if let Some(synced) = disk.synced.as_mut().filter(|_| is_synced) {
             synced.take_file(0, &disk.store.snapshot());
@@ -362,6 +366,8 @@ impl World {
                 ..
             } => brought.extend(values(set)),
         }
+        // An owner that missed the order to reap gives the rest of an item back in an exchange.
+        let is_rest = matches!(mutation, Mutation::Mend { set, .. } if set.is_absent());
         let reply = ask_now(&*self.nodes[node].disk.store, request);
         if let Ok(StoreReply::Updated(outcome, _)) = &reply {
             match outcome {
@@ -383,7 +389,9 @@ impl World {
                     }
                     self.check_written_once(&key, &brought);
                 }
-                Outcome::Synced { changed: true } | Outcome::Replaced => self.row_writes += 1,
+                Outcome::Synced { changed: true } | Outcome::Replaced => {
+                    self.row_writes += u64::from(!is_rest);
+                }
                 // The store kept nothing of the change.
                 Outcome::Synced { changed: false }
                 | Outcome::WantsFold(_)

@@ -109,7 +109,7 @@ impl World {
         let (name, bytes) = (MEMBERSHIP_RECORD, machine.record().into());
         let store = &*self.nodes[node].disk.store;
         ask_now(store, StoreRequest::PutMeta { name, bytes }).expect("memory does not fail");
-        self.on_recorded(node);
+        self.on_recorded(node, name);
     }
 
     /// A node that finds its strict items to be an older copy starts again without them.
@@ -244,5 +244,51 @@ impl World {
             }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::settings::Settings;
+    use super::*;
+    use crate::protocol::strict::request::Ask;
+
+    #[test]
+    fn groups_that_rest_replace_a_leader_that_was_removed_before_they_missed_it() {
+        for step in 1..5 {
+            // With more partitions they would miss it in some other group.
+            let settings = Settings {
+                nodes: 5,
+                partitions: 1,
+                mixes_releases: false,
+                ..Settings::default()
+            };
+            let mut world = World::new(1, settings);
+            assert!(world.run_until(60_000, World::is_settled));
+            world.make_strict_table().expect("a table");
+            let (partition, key) = world.strict_places[0].clone();
+            let read = StrictItem {
+                partition,
+                key,
+                ask: Ask::Get,
+                attempt: None,
+                timeout_ms: 5_000,
+            };
+            // A group has no leader before its first request.
+            world.ask_strict(0, read);
+            world.run(5_000);
+            let first = world.preference(TABLE, &[0])[0];
+            let leader = (0..5).find(|node| world.node_id(*node) == first);
+            let leader = leader.expect("the first owner leads");
+            let remover = (leader + step) % 5;
+            // Only one node is refused when it connects. It removes the leader, and tells the others.
+            let others = (0..5).filter(|node| *node != remover);
+            others.for_each(|node| world.cut(node, leader));
+            world.end(leader, true);
+            world.nodes[leader].end.as_mut().expect("it ended").silent = false;
+            world.condemn(leader);
+            assert!(world.run_until(60_000, World::is_settled));
+            assert_eq!(world.make_strict_whole(), Ok(()), "n{remover}");
+        }
     }
 }

@@ -133,16 +133,21 @@ impl Groups {
     }
 
     /// Another node greets: it may have started again before anybody missed it. The groups that rest
-    /// would never tell it what it has not applied, or what its disk has lost.
+    /// would never tell it what it has not applied, or what its disk has lost; and they would go on
+    /// trusting it as their leader though it has forgotten them.
     pub(super) fn on_greeted(&mut self, node: NodeId) {
         self.shell.greet_back(node);
-        let rests = |group: &&mut Group| group.leads && group.raft.is_quiet();
+        if self.shell.down.contains(&node) {
+            return;
+        }
+        let rests = |group: &&mut Group| group.raft.is_quiet();
         for group in self.groups.values_mut().filter(rests) {
-            if group.nodes().any(|member| member == node) && !self.shell.down.contains(&node) {
-                group.call(&mut self.shell, |raft, now_ms, deeds| {
-                    raft.back(now_ms, node, deeds);
-                });
-            }
+            let is_told = group.leads && group.nodes().any(|member| member == node);
+            group.call(&mut self.shell, |raft, now_ms, deeds| match raft.leader() {
+                Some(leader) if leader.node == node => raft.wake(now_ms, deeds),
+                _ if is_told => raft.back(now_ms, node, deeds),
+                _ => {}
+            });
         }
     }
 

@@ -375,3 +375,15 @@ fn a_member_that_starts_again_unnoticed_hears_of_groups_that_rest() {
     let copy = |node: usize| &world.nodes[node].store.groups[&Partition(0)];
     assert_eq!(copy(2).items, copy(0).items);
 }
+
+#[test]
+fn a_group_that_rests_does_not_wait_for_a_leader_that_has_forgotten_it() {
+    let mut world = three();
+    world.run_until(world.now_ms + 5_000);
+    world.crash(0);
+    world.nodes[0].store.groups.clear();
+    world.start(0);
+    world.run_until(world.now_ms + 20_000);
+    let items = |node: usize| Some(&world.nodes[node].store.groups.get(&Partition(0))?.items);
+    assert_eq!(items(0), items(1));
+}

@@ -346,8 +346,9 @@ impl World {
             panic!("the nodes send without end:\n{}", last.join("\n"));
         }
         let bytes = postcard::to_stdvec(message).expect("messages can be written");
+        // A leader sends up to 256 KiB of entries at a time.
         assert!(
-            bytes.len() < 100_000,
+            bytes.len() < 300_000,
             "a message has {} bytes: {message:?}",
             bytes.len()
         );
