@@ -135,7 +135,7 @@ impl SqliteStore {
                 self.ask(Query::CountHints { answer });
             }
             StoreRequest::PutMeta { name, bytes } => {
-                let done = unrecorded::noting(&self.data_dir, done);
+                let done = unrecorded::noting(&self.data_dir, name, done);
                 // A node that lacks its last records passes for an older copy, and gives up its strict
                 // items: no loss of power may do that.
                 let is_synced = self.strict.get().is_some();

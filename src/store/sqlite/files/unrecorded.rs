@@ -9,24 +9,44 @@ use std::path::Path;
 
 use crate::Done;
 use crate::protocol::effect::{StoreError, Stored};
+use crate::protocol::membership::lease::LEASE_RECORD;
 
 const MARK: &str = "was-full";
 
-/// Whether the last record that the node in this directory wanted to store found no room.
+/// Whether a record of the node in this directory found no room since its last lease was stored.
 pub fn lacks_records(dir: &Path) -> bool {
     dir.join(MARK).exists()
 }
 
-/// Has what becomes of a record noted before `done` is told.
-pub fn noting(dir: &Path, done: Done) -> Done {
-    let mark = dir.join(MARK);
+/// Has what becomes of a record noted before `done` is told. Only the lease takes the note away: it is
+/// what others compare, and it stays behind for a moment after there is room again.
+pub fn noting(dir: &Path, name: &str, done: Done) -> Done {
+    let (mark, is_lease) = (dir.join(MARK), name == LEASE_RECORD);
     Box::new(move |reply: Stored| {
         // Without the mark the node is taken for an older copy, which is safe.
         let _unnoted = match &reply {
-            Ok(_) => fs::remove_file(mark),
+            Ok(_) if is_lease => fs::remove_file(mark),
             Err(StoreError::Full) => fs::write(mark, ""),
-            Err(_) => Ok(()),
+            _ => Ok(()),
         };
         done(reply);
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::effect::StoreReply;
+
+    #[test]
+    fn the_note_stays_until_a_lease_is_stored() {
+        let dir = tempfile::tempdir().expect("a folder");
+        let lacks_after = |name, reply| {
+            noting(dir.path(), name, Box::new(drop))(reply);
+            lacks_records(dir.path())
+        };
+        assert!(lacks_after(LEASE_RECORD, Err(StoreError::Full)));
+        assert!(lacks_after("another", Ok(StoreReply::Done)));
+        assert!(!lacks_after(LEASE_RECORD, Ok(StoreReply::Done)));
+    }
 }
