@@ -9,7 +9,7 @@ use super::{NO_UPKEEP, World};
 use crate::protocol::id::{ItemKey, Partition, Position};
 use crate::protocol::layout::Layout;
 use crate::protocol::machine::{Machine, Upkeep};
-use crate::protocol::membership::Status;
+use crate::protocol::membership::{RemoveRefused, Status};
 use crate::protocol::merkle::Sum;
 
 /// After this time gossip would have told everybody that a node has left.
@@ -97,12 +97,13 @@ impl World {
             let Some(machine) = &mut self.nodes[by].machine else {
                 continue;
             };
-            if machine.is_up(id) {
+            if machine.is_up(id) && machine.membership().member(id).is_some() {
                 continue;
             }
             let (result, effects) = machine.remove(now, id);
             self.carry_out(by, effects);
-            if result.is_ok() {
+            // A node may die before any member has heard of it.
+            if result.is_ok() || result == Err(RemoveRefused::Unknown) && self.is_long_dead(node) {
                 self.nodes[node].standing = Standing::Gone;
             }
         }
@@ -112,13 +113,17 @@ impl World {
     /// Its operator removes it then.
     fn has_left_unheard(&self, node: usize, by: usize) -> bool {
         let sim = &self.nodes[node];
-        let is_long_dead = |end: End| self.now_ms > end.at_ms + UNHEARD_MS;
-        if sim.standing != Standing::Gone || !sim.end.is_some_and(is_long_dead) {
+        if sim.standing != Standing::Gone || !self.is_long_dead(node) {
             return false;
         }
         let machine = self.machine(by).into_iter();
         let mut members = machine.flat_map(|it| it.membership().members());
         members.any(|it| it.node == sim.identity.node && it.status != Status::Removed)
+    }
+
+    fn is_long_dead(&self, node: usize) -> bool {
+        let is_long_ago = |end: End| self.now_ms > end.at_ms + UNHEARD_MS;
+        self.nodes[node].end.is_some_and(is_long_ago)
     }
 
     /// Sets the upkeep of every node.

@@ -78,7 +78,10 @@ impl Changes {
         let is_fresh = is_empty && self.heads == Heads::default();
         let begun_us = if is_fresh { 0 } else { retention.now_us };
         if retention.begins {
-            self.heads = self.heads.map(|head| head.max(retention.now_us));
+            // The turns of all files lie in the first one, and may be ahead of another after a power loss.
+            let turns = self.turns.values().flatten().flat_map(|(_, heads)| *heads);
+            let least = turns.fold(retention.now_us, u64::max);
+            self.heads = self.heads.map(|head| head.max(least));
         }
         for &(table, for_us) in &retention.tables {
             if !self.turns.contains_key(&table) {
