@@ -255,6 +255,7 @@ impl Group {
         if self.copying.as_deref().is_some_and(is_new) {
             return;
         }
+        self.end_mending(shell);
         let mut copying = Copying::new(Lack::Everything, self.committed);
         if let Some(before) = self.copying.take() {
             copying.given = before.given;

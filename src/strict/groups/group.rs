@@ -264,14 +264,14 @@ impl Group {
             if let Some(comparison) = &mut self.comparison {
                 comparison.note(entry);
             }
+            if let Some(mending) = &mut self.mending {
+                mending.on_committed(&entry.command);
+            }
             match &entry.command {
                 Command::Write(_) | Command::Together(_) => {
                     shell.written_ms = Some(shell.now_ms());
                     for write in entry.command.writes() {
                         (write.remembered().iter()).for_each(|answer| self.remembered.add(answer));
-                        if let Some(mending) = &mut self.mending {
-                            mending.on_written(write);
-                        }
                     }
                     self.note_letters(shell, entry.command.writes());
                     self.overlay.grow(entry.index, entry.command.raises());

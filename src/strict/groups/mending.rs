@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Change, Index, Write};
+use super::super::entry::{Change, Command, Index};
 use super::super::id::{ItemKey, NodeId, Partition};
 use super::super::request::{Ask, Item, Refusal};
 use super::super::sabotage::{Variant, broken};
@@ -113,10 +113,24 @@ impl Mending {
         (!is_sure && !self.is_over()).then_some(self.due_ms)
     }
 
-    /// The store gets this write, and with it a sound row.
-    pub fn on_written(&mut self, write: &Write) {
-        if !matches!(write.change, Change::Keep) && !broken(Variant::MendedByOlder) {
-            self.rows.remove(&write.key);
+    /// The store gets this entry, and with it a sound row, or none, for each item that it changes.
+    pub fn on_committed(&mut self, command: &Command) {
+        if broken(Variant::MendedByOlder) {
+            return;
+        }
+        let writes = command.writes().iter();
+        let written = writes.filter(|write| !matches!(write.change, Change::Keep));
+        let dropped = match command {
+            Command::Drop(dropped) => &dropped.keys[..],
+            _ => &[],
+        };
+        for key in written.map(|write| &write.key).chain(dropped) {
+            self.rows.remove(key);
+            // The answer may be older than this entry. It must not count even if a read meets the
+            // damage once more, before the store has applied the entry.
+            if matches!(&self.step, Step::Ask(_, asked) if asked == key) {
+                (self.step, self.due_ms) = (Step::Pause, 0);
+            }
         }
     }
 
@@ -202,9 +216,6 @@ impl Group {
 
     /// Goes on with damaged rows, if this member waits for nothing else.
     pub fn go_on_mending(&mut self, shell: &mut Shell) {
-        if self.copying.is_some() {
-            self.mending = None;
-        }
         let now_ms = shell.now_ms();
         let has_trouble = self.has_trouble();
         let vain = self.mending.as_ref().map_or(0, |mending| mending.vain);
@@ -287,13 +298,11 @@ impl Group {
             return;
         }
         let key = key.clone();
-        // It may have been written since then.
-        let is_damaged = mending.rows.contains(&key);
         let mut copied = Copied::default();
         match row {
-            Row::Here(item) if is_damaged => copied.items.push((key.clone(), *item)),
-            Row::Gone if is_damaged => copied.gone.push(key.clone()),
-            _ => return mending.pause(shell, if is_damaged { PAUSE_MS } else { 0 }),
+            Row::Here(item) => copied.items.push((key.clone(), *item)),
+            Row::Gone => copied.gone.push(key.clone()),
+            Row::Unknown => return mending.pause(shell, PAUSE_MS),
         }
         let step = (shell.dice)();
         mending.step = Step::Write(step, key);
@@ -354,6 +363,13 @@ impl Group {
         shell.store(read, Job::Row { group, key, to });
     }
 
+    /// All rows are replaced by a copy. No answer about a single one may come between: the copy would
+    /// not take it away again if the item is deleted by then.
+    pub fn end_mending(&mut self, shell: &mut Shell) {
+        self.give_back_damaged(shell, None);
+        self.mending = None;
+    }
+
     /// Whoever waits for an item asks the next leader.
     pub fn give_back_damaged(&mut self, shell: &mut Shell, leader: Option<NodeId>) {
         let Some(mending) = &mut self.mending else {
@@ -369,16 +385,16 @@ impl Group {
     }
 }
 
-/// The store has read an item for another member.
+/// The store has read an item for another member; none if that says nothing.
 pub(super) fn on_row_read(
     shell: &mut Shell,
     group: Partition,
     to: Asker,
-    reply: Result<StrictReply, String>,
+    reply: Option<StrictReply>,
 ) {
     let row = match reply {
-        Ok(StrictReply::Item { item: None, .. }) => Row::Gone,
-        Ok(StrictReply::Item {
+        Some(StrictReply::Item { item: None, .. }) => Row::Gone,
+        Some(StrictReply::Item {
             item: Some(item), ..
         }) => Row::Here(Box::new(item)),
         _ => Row::Unknown,

@@ -104,15 +104,16 @@ impl Groups {
                     group.on_committed(shell, work, reply);
                 });
             }
-            Job::Keys(partition, step) => {
-                self.with(partition, |group, shell| {
-                    group.on_keys(shell, step, reply);
-                });
+            Job::Keys(group, step) => {
+                self.with(group, |it, shell| it.on_keys(shell, step, reply));
             }
+            // A member that lets go of its items while they are read would take them for deleted.
+            Job::Page { group, .. } if !self.is_whole(group) => {}
             Job::Page { group, to, number } => {
                 copying::on_page_read(&mut self.shell, (group, to, number), reply);
             }
             Job::Row { group, to, .. } => {
+                let reply = reply.ok().filter(|_| self.is_whole(group));
                 mending::on_row_read(&mut self.shell, group, to, reply);
             }
             Job::Damaged(partition, step) => {
@@ -169,7 +170,7 @@ impl Groups {
             | Job::Judge { served, .. } => (served.request.partition, served),
             Job::Stale(served) => return self.on_unreadable_copy(&served, why),
             Job::Row { group, key, to } => {
-                mending::on_row_read(&mut self.shell, group, to, Err(why));
+                mending::on_row_read(&mut self.shell, group, to, None);
                 return self.on_damage(group, Some(&key));
             }
             Job::Page { group, .. } => return self.on_damage(group, None),
@@ -180,6 +181,10 @@ impl Groups {
             group.on_unreadable(shell, served, why);
             group.carry_out(shell);
         });
+    }
+
+    fn is_whole(&self, group: Partition) -> bool {
+        self.groups.get(&group).is_some_and(|it| it.is_whole())
     }
 
     /// A client does not mind the item's age, but this member cannot read it: it is asked again as long

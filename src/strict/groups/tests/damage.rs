@@ -148,7 +148,8 @@ const ROTTEN: Plan = Plan {
 
 #[test]
 fn rows_that_rot_are_never_taken_for_others() {
-    for seed in seeds() {
+    // An answer about a row comes late: in run 556 after a write, in 371 after a copy has begun.
+    for seed in seeds().chain([371, 556]) {
         play(ROTTEN, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
     }
     is_found(Variant::MendedByOlder, ROTTEN, 200, 6_000);

@@ -304,13 +304,15 @@ fn copies_that_start_one_after_the_other_have_all_items() {
             world.run_until(world.now_ms + pause_ms);
         }
         world.run_until(world.now_ms + 30_000);
-        assert_eq!(world.is_laid_out(), Ok(()), "seed {seed}");
         let groups = world.nodes.iter().flat_map(|node| &node.store.groups);
         let whole = groups.filter(|(_, copy)| copy.lack.is_none());
         assert!(
             whole.map(|(_, copy)| copy.items.len()).eq([1; 15]),
             "seed {seed}"
         );
+        // A member may learn only with the group's next request that its last entry counts.
         write_all(&mut world, 0);
+        world.run_until(world.now_ms + 5_000);
+        assert_eq!(world.is_laid_out(), Ok(()), "seed {seed}");
     }
 }
