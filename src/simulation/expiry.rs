@@ -45,11 +45,11 @@ impl World {
     /// just one, and goes by the slower of the two.
     pub(super) fn has_slow_time(&self) -> bool {
         (0..self.len()).any(|node| {
-            let now = self.now(node);
-            self.machine(node).is_some_and(|machine| {
-                machine.membership().shared_clock_us(now).is_none()
-                    || machine.shared_us(now) + CLOSE_MS * 1_000 < self.true_us()
-            })
+            // Without a shared clock a node names its own.
+            let mut now = self.now(node);
+            now.wall_us = 0;
+            let machine = self.machine(node);
+            machine.is_some_and(|it| it.shared_us(now) + CLOSE_MS * 1_000 < self.true_us())
         })
     }
 }
