@@ -249,9 +249,21 @@ impl World {
 
 #[cfg(test)]
 mod tests {
+    use super::super::explore::play;
+    use super::super::plan::{SimulationPlan, Tempo};
     use super::super::settings::Settings;
     use super::*;
     use crate::protocol::strict::request::Ask;
+
+    /// In this run a node is wiped while another one is replaced by a log replica, which then leads.
+    #[test]
+    fn a_log_replica_hands_over_if_its_first_commit_needs_a_member_that_is_far_behind() {
+        let mut plan = SimulationPlan::of_seed(10_066, Tempo::Calm).with_strict();
+        let faults = "loss,one-way,kill,power-loss,disk-full,read-errors,clock-step,wipe,join,\
+                      torn-writes,wrong-name,wrong-secret";
+        plan.faults = faults.parse().expect("names of faults");
+        assert_eq!(play(10_066, plan).violation.map(|it| it.to_string()), None);
+    }
 
     #[test]
     fn groups_that_rest_replace_a_leader_that_was_removed_before_they_missed_it() {

@@ -243,8 +243,11 @@ impl Group {
                 };
                 shell.store(request, Job::Entries { group, from });
             }
-            // Without items this member has nothing that could help.
-            Deed::Behind { .. } if self.copying.is_some() => {}
+            // Without items this member has nothing that could help. Nor may it wait for its first
+            // commit before it hands over: that may need the member that is behind.
+            Deed::Behind { .. } if self.copying.is_some() => {
+                self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
+            }
             Deed::Behind { member } => {
                 let applied = self.stored;
                 let keeps_log = self.raft.members().keeps_log_alone(member);
