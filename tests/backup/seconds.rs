@@ -6,7 +6,7 @@ use std::time::SystemTime;
 use serde_json::json;
 
 use super::*;
-use crate::common::{Plan, item, until};
+use crate::common::{Http, Plan, item, until};
 
 /// Each has six accounts, with a hundred in each at first.
 const BANKS: [&str; 2] = ["north", "south"];
@@ -22,9 +22,25 @@ history = "1d"
 reconciler = "counter"
 "#;
 
-fn now() -> String {
+/// A time that lies after all changes that were answered, and before all that are asked for from now on.
+///
+/// A node takes the time from the messages of the others, so it is behind by as long as those took. To read an
+/// account, its leader has to hear from another node anew.
+fn moment(node: &Http) -> String {
+    let read_all = || {
+        for (bank, account) in accounts() {
+            node.get(&item(bank, account.to_string())).is(200);
+        }
+    };
+    read_all();
     #[expect(clippy::disallowed_methods, reason = "the nodes have the same clock")]
-    humantime::format_rfc3339_micros(SystemTime::now()).to_string()
+    let now = SystemTime::now();
+    read_all();
+    humantime::format_rfc3339_micros(now).to_string()
+}
+
+fn accounts() -> impl Iterator<Item = (&'static str, u64)> {
+    (BANKS.into_iter()).flat_map(|bank| (0..6).map(move |account| (bank, account)))
 }
 
 #[test]
@@ -34,14 +50,15 @@ fn every_moment_that_is_restored_adds_up() {
     let operations =
         |table: &str, account: u64| format!("{}/operations", item(table, account.to_string()));
     crate::strict::wait_whole(&cluster.nodes[0]);
-    for (bank, account) in BANKS
-        .into_iter()
-        .flat_map(|bank| (0..6).map(move |it| (bank, it)))
-    {
+    for (bank, account) in accounts() {
         node.post(&operations(bank, account), r#"{"set":100,"min":0}"#)
             .is(200);
     }
-    let (moves, is_over, mut times) = (AtomicU64::new(0), AtomicBool::new(false), vec![now()]);
+    let (moves, is_over, mut times) = (
+        AtomicU64::new(0),
+        AtomicBool::new(false),
+        vec![moment(node)],
+    );
     std::thread::scope(|scope| {
         let _closing = scopeguard::guard((), |()| is_over.store(true, Ordering::Relaxed));
         for teller in 0..3 {
@@ -55,15 +72,15 @@ fn every_moment_that_is_restored_adds_up() {
                     });
                     let told = node.post("/v1/transaction", json!({ "requests": requests }).to_string());
                     // A backup takes only the processor time that others leave.
-std::thread::sleep(std::time::Duration::from_millis(20));
-moves.fetch_add(u64::from(told.status == 200), Ordering::Relaxed);
+                    std::thread::sleep(std::time::Duration::from_millis(20));
+                    moves.fetch_add(u64::from(told.status == 200), Ordering::Relaxed);
                 }
             });
         }
         let go_on = |times: &mut Vec<String>| {
             let wanted = moves.load(Ordering::Relaxed) + 20;
             until("money moves", || moves.load(Ordering::Relaxed) >= wanted);
-            times.push(now());
+            times.push(moment(node));
         };
         go_on(&mut times);
         place.run(&["backup", "all.backup"], 0);
