@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use super::super::entry::{Member, Members};
 use super::super::id::{NodeId, Partition};
+use super::super::raft;
 use super::super::storage::{Lack, Saved, StrictRequest};
 use super::group::Group;
 use super::shell::{Job, Shell};
@@ -360,9 +361,17 @@ impl Groups {
         leads || !is_wanted || elects
     }
 
-    /// The leader of a group that this node does not hold speaks to it: it has become a member.
+    /// A message came for a group that this node does not hold. If it is the leader's, the node has
+    /// become a member. If it asks for a vote, the node may have got one before it heard of that, and
+    /// nobody may lead without it.
+    ///
     /// Returns whether it holds the group now; else the store has to know first.
-    pub(super) fn join(&mut self, partition: Partition) -> bool {
+    pub(super) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
+        // A node gets a vote only after it has answered a leader, so its store knows the group then.
+        let may_vote = message.asks_for_vote() && self.layout.over.contains_key(&partition);
+        if !message.is_of_leader() && !may_vote {
+            return false;
+        }
         // The leader may have meant an earlier life of this node.
         self.shell.compare_members = true;
         if let Some(saved) = self.layout.over.remove(&partition) {

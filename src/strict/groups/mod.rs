@@ -386,8 +386,7 @@ impl Groups {
             self.on_greeted(from.node);
         }
         for (partition, message) in raft {
-            let is_here = self.is_member(partition);
-            if !is_here && (!message.is_of_leader() || !self.join(partition)) {
+            if !self.is_member(partition) && !self.join(partition, &message) {
                 continue;
             }
             self.with(partition, |group, shell| {

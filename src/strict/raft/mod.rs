@@ -61,6 +61,11 @@ impl Message {
         matches!(self.body, Body::Append { .. })
     }
 
+    /// Whether the sender asks for a vote, or what the answer would be.
+    pub fn asks_for_vote(&self) -> bool {
+        matches!(self.body, Body::Ask { .. })
+    }
+
     /// The term in which the sender follows the receiver, if it says so: it is in that term now.
     pub fn followed_term(&self) -> Option<Term> {
         matches!(self.body, Body::Appended { .. }).then_some(self.term)

@@ -108,6 +108,39 @@ fn writes_go_on_without_two_of_five_nodes() {
     assert_eq!(world.messages, messages, "quiet groups send nothing");
 }
 
+/// Its store knows no members then, as that of a node that has left the group.
+#[test]
+fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
+    let mut world = World::new(FIVE, 1);
+    let until = |world: &mut World, is_so: &dyn Fn(&World) -> bool| {
+        while !is_so(world) {
+            world.run_until(world.now_ms + 1);
+            assert!(world.now_ms < 30_000, "it does not come to that");
+        }
+    };
+    let members = |world: &World| {
+        let groups = world.nodes[0].groups.as_ref().expect("it runs");
+        groups.groups[&Partition(0)].raft.members().clone()
+    };
+    // The others keep the log from its first entry for a member that has none, so a newcomer needs
+    // nothing else.
+    until(&mut world, &|world| !world.nodes[2].store.groups.is_empty());
+    world.crash(2);
+    assert!(is_done(&ask(&mut world, 0, &put("first"), 3_000)));
+    // It gets the entry that names it before that is committed.
+    until(&mut world, &|world| !members(world).logs.is_empty());
+    world.pause(1, 500);
+    until(&mut world, &|world| !members(world).outgoing.is_empty());
+    let keeper = members(&world).logs[0].node.0 as usize - 1;
+    world.crash(keeper);
+    let kept = &world.nodes[keeper].store.groups[&Partition(0)];
+    assert_eq!(kept.members.voters, []);
+    world.run_until(world.now_ms + 200);
+    world.crash(0);
+    world.start(keeper);
+    assert!(is_done(&ask(&mut world, 1, &put("more"), 10_000)));
+}
+
 /// Its own log still says that it keeps the log alone, and the others' do not reach back to there.
 #[test]
 fn a_node_that_once_kept_the_log_gets_the_items() {
