@@ -6,9 +6,10 @@
 //! memory.
 //!
 //! Promises: what a reader finds belongs to the state of the items that it saw before it looked
-//! here, or to a later one; each answer takes some 30 bytes of memory and 50 on the disk; with every row that is written
-//! two older ones are looked through, and forgotten answers go, so that there are at most twice as
-//! many as are remembered. While a row is damaged, nobody is told that a request was never answered.
+//! here, or to a later one; each answer takes some 30 bytes of memory and 50 on the disk; with every row
+//! that is written two older ones are looked through, if groups have forgotten something since they last
+//! were, and forgotten answers go, so that there are at most twice as many as are remembered. While a row
+//! is damaged, nobody is told that a request was never answered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
@@ -39,6 +40,9 @@ struct Places {
     /// Since when each group remembers requests, by the time when they were first sent. Every group
     /// of the file is here.
     since_us: BTreeMap<Partition, u64>,
+    /// How often that changed, and the latest of these times.
+    changes: u64,
+    latest_us: u64,
     /// The row of each answer, by the hash of group and name.
     rows: HashMap<u64, i64>,
     /// Other rows of answers with the same hash: mostly older answers to the same request.
@@ -151,7 +155,12 @@ impl Answers {
     /// Notes since when groups remember requests, once that is committed.
     pub fn remember_since(&self, groups: Vec<(Partition, u64)>) {
         if !groups.is_empty() {
-            self.write().since_us.extend(groups);
+            let mut places = self.write();
+            places.since_us.extend(groups);
+            places.changes += 1;
+            // A group that this node has left has forgotten everything, which says nothing of others.
+            let times = places.since_us.values().filter(|it| **it != u64::MAX);
+            places.latest_us = times.copied().max().unwrap_or(0);
         }
     }
 
@@ -240,10 +249,20 @@ impl Answers {
 #[derive(Debug, Default)]
 pub struct AnswerWriter {
     next_row: i64,
-    /// Rows up to this one were looked through in this round.
+    round: Option<Round>,
+    /// How often groups had forgotten something when the last round began.
+    changes: u64,
+}
+
+/// A walk through the rows, from the oldest on, in which forgotten answers go.
+#[derive(Debug, Default)]
+pub struct Round {
+    /// Rows up to this one were looked through.
     looked_at: i64,
-    /// A damaged row that was met in this round.
+    /// A damaged row that was met.
     damaged_at: Option<i64>,
+    /// Whether it ends at the first row of which no group can have forgotten anything yet.
+    spares_young: bool,
 }
 
 impl AnswerWriter {
@@ -276,22 +295,30 @@ impl AnswerWriter {
             for (group, answer) in together {
                 known.add(places.hash(*group, answer.name), row);
             }
+            if self.round.is_none() && self.changes != known.changes {
+                self.changes = known.changes;
+                self.round = Some(Round {
+                    spares_young: true,
+                    ..Round::default()
+                });
+            }
             drop(known);
             // With one for each new row, the end of the round would stay as far away as it is.
             for _ in 0..2 {
-                self.look_through(statements, places, buffer)?;
+                if let Some(round) = &mut self.round
+                    && !round.look_through(statements, places, buffer)?
+                {
+                    self.round = None;
+                }
             }
         }
         Ok(())
     }
+}
 
-    /// Looks through the rows from the first one on.
-    pub fn begin_again(&mut self) {
-        (self.looked_at, self.damaged_at) = (0, None);
-    }
-
+impl Round {
     /// Deletes what is forgotten of the next row. If that is little, it stays until the next round.
-    /// Returns false if there is no further row, and the next round begins.
+    /// Returns false at the end of this one.
     pub fn look_through(
         &mut self,
         statements: &mut Statements<'_>,
@@ -303,7 +330,6 @@ impl AnswerWriter {
             .query_row([self.looked_at], |row| Ok((row.get(0)?, row.get(1)?)))
             .optional()?;
         let Some((row, bytes)) = next else {
-            self.begin_again();
             return Ok(false);
         };
         self.looked_at = row;
@@ -312,6 +338,12 @@ impl AnswerWriter {
             return Ok(true);
         };
         let mut known = places.write();
+        let is_young = |(group, answer): &(Partition, Answer)| {
+            answer.sent_us >= known.latest_us && known.remembers(*group, answer)
+        };
+        if self.spares_young && together.iter().all(is_young) {
+            return Ok(false);
+        }
         let (kept, forgotten): (Together, Together) = together
             .into_iter()
             .partition(|(group, answer)| known.remembers(*group, answer));

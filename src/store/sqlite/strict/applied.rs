@@ -7,7 +7,7 @@
 //! Promises: what the row of recent groups says of a group holds; of any other group, what its block
 //! says.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use rusqlite::Connection;
 use serde::{Deserialize, Serialize};
@@ -25,13 +25,13 @@ const BLOCK: u32 = 64;
 const RECENT: u32 = u32::MAX;
 
 /// How far a group has come.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct Reached {
     /// The last entry that it has applied,
     pub entry: (Index, Term),
-    /// and its offset after that, which each entry with several writes raises. Without one, that in
-    /// the group's own row holds.
-    pub offset: Option<u64>,
+    /// and its offset after that, which each entry with several writes raises. That in the group's own
+    /// row holds if it is higher.
+    pub offset: u64,
 }
 
 impl Reached {
@@ -39,16 +39,16 @@ impl Reached {
     pub fn of(group: &Group) -> Self {
         Reached {
             entry: group.applied,
-            offset: Some(group.offset),
+            offset: group.offset,
         }
     }
 }
 
-/// What a row holds.
-#[derive(Default, Serialize, Deserialize)]
+/// What a row holds, in the order of the groups.
+#[derive(Debug, Default, Serialize, Deserialize)]
 struct Row {
     entries: Vec<(Partition, (Index, Term))>,
-    /// In the same order. A row may end before these.
+    /// A row may end before these, which then are 0.
     offsets: Vec<u64>,
 }
 
@@ -56,62 +56,81 @@ impl Row {
     fn decode(number: u32, bytes: &[u8]) -> Result<Self, Damage> {
         let about = number.to_le_bytes();
         decode(&about, bytes).or_else(|_| {
-            let (entries, offsets) = (decode(&about, bytes)?, Vec::new());
+            let entries: Vec<_> = decode(&about, bytes)?;
+            let offsets = vec![0; entries.len()];
             Ok(Row { entries, offsets })
         })
     }
 
     fn groups(&self) -> impl Iterator<Item = (Partition, Reached)> {
-        let entries = self.entries.iter().enumerate();
-        entries.map(|(at, &(group, entry))| {
-            let offset = self.offsets.get(at).copied();
-            (group, Reached { entry, offset })
-        })
+        let groups = self.entries.iter().zip(&self.offsets);
+        groups.map(|(&(group, entry), &offset)| (group, Reached { entry, offset }))
+    }
+
+    fn set(&mut self, group: Partition, Reached { entry, offset }: Reached) {
+        match self.entries.binary_search_by_key(&group, |(it, _)| *it) {
+            Ok(at) => (self.entries[at].1, self.offsets[at]) = (entry, offset),
+            Err(at) => {
+                self.entries.insert(at, (group, entry));
+                self.offsets.insert(at, offset);
+            }
+        }
     }
 }
 
-/// The groups whose blocks are behind.
+/// The rows as they are to be written. Memory has all of them, since the groups lie all over it, and
+/// looking at each would cost more than writing the row.
 #[derive(Debug, Default)]
-pub struct Recent(BTreeSet<Partition>);
+pub struct Progress {
+    blocks: BTreeMap<u32, Row>,
+    /// The groups whose blocks are behind on the disk.
+    recent: Row,
+}
 
-impl Recent {
-    /// Writes how far the groups in `moved` have come. `reached` says that of every group of the file.
+impl Progress {
+    /// How far a group has come; none if it has applied nothing.
+    pub fn of(&self, group: Partition) -> Option<Reached> {
+        let mut groups = self.blocks.get(&(group.0 / BLOCK))?.groups();
+        groups.find_map(|(other, reached)| (other == group).then_some(reached))
+    }
+
+    fn set(&mut self, group: Partition, reached: Reached) {
+        let block = self.blocks.entry(group.0 / BLOCK).or_default();
+        block.set(group, reached);
+    }
+
+    /// Writes how far these groups have come.
     pub fn note(
         &mut self,
         connection: &Connection,
-        moved: BTreeSet<Partition>,
-        reached: impl Fn(Partition) -> Option<Reached>,
+        moved: &[(Partition, Reached)],
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<()> {
         let mut insert = connection
             .prepare_cached("INSERT OR REPLACE INTO applied(block, places) VALUES(?1, ?2)")?;
-        let mut write = |number: u32, groups: &mut dyn Iterator<Item = Partition>| {
-            let mut row = Row::default();
-            for (group, reached) in groups.filter_map(|group| Some((group, reached(group)?))) {
-                row.entries.push((group, reached.entry));
-                row.offsets.extend(reached.offset);
-            }
-            encode(&number.to_le_bytes(), &row, buffer);
+        let mut write = |number: u32, row: &Row| {
+            encode(&number.to_le_bytes(), row, buffer);
             insert.execute((number, &buffer[..])).map(drop)
         };
-        self.0.extend(moved);
-        if self.0.len() > BLOCK as usize {
-            let behind = std::mem::take(&mut self.0).into_iter();
-            for block in behind.map(|group| group.0 / BLOCK).collect::<BTreeSet<_>>() {
-                let mut groups = (0..BLOCK).map(|at| Partition(block * BLOCK + at));
-                write(block, &mut groups)?;
+        for &(group, reached) in moved {
+            self.set(group, reached);
+            self.recent.set(group, reached);
+        }
+        if self.recent.entries.len() > BLOCK as usize {
+            let behind = std::mem::take(&mut self.recent).entries;
+            let mut blocks: Vec<u32> = behind.iter().map(|(group, _)| group.0 / BLOCK).collect();
+            blocks.dedup();
+            for block in blocks {
+                write(block, &self.blocks[&block])?;
             }
         }
-        write(RECENT, &mut self.0.iter().copied())
+        write(RECENT, &self.recent)
     }
 }
 
-/// How far each group has come that has applied anything, and which are recent.
-type Loaded = (BTreeMap<Partition, Reached>, Recent);
-
 /// Reads all rows.
-pub fn load(connection: &Connection) -> rusqlite::Result<Result<Loaded, Damage>> {
-    let (mut reached, mut recent) = Loaded::default();
+pub fn load(connection: &Connection) -> rusqlite::Result<Result<Progress, Damage>> {
+    let mut progress = Progress::default();
     let mut select = connection.prepare("SELECT block, places FROM applied ORDER BY block")?;
     let mut rows = select.query([])?;
     while let Some(found) = rows.next()? {
@@ -120,12 +139,14 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Loaded, Damage>>
             Ok(row) => row,
             Err(damage) => return Ok(Err(damage)),
         };
-        reached.extend(row.groups());
+        for (group, reached) in row.groups() {
+            progress.set(group, reached);
+        }
         if number == RECENT {
-            recent.0.extend(row.groups().map(|(group, _)| group));
+            progress.recent = row;
         }
     }
-    Ok(Ok((reached, recent)))
+    Ok(Ok(progress))
 }
 
 /// How far a group has come in the snapshot of this connection; none if it has applied nothing.
@@ -146,4 +167,18 @@ pub fn read(
         }
     }
     Ok(Ok(None))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_row_without_offsets_is_read() {
+        let mut bytes = Vec::new();
+        let entries: Vec<(Partition, (Index, Term))> = vec![(Partition(3), (7, 2))];
+        encode(&0_u32.to_le_bytes(), &entries, &mut bytes);
+        let row = Row::decode(0, &bytes).expect("it is sound");
+        assert_eq!((row.entries, row.offsets), (entries, vec![0]));
+    }
 }

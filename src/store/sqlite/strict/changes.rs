@@ -3,13 +3,14 @@
 //! Promises: a change that does not fit its group is refused alone; an item that several entries of
 //! a transaction change is written once.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rusqlite::Connection;
 
 use super::answers::AnswerWriter;
+use super::applied::Reached;
 use super::bytes::encode_item;
 use super::cleaning::Cleaning;
 use super::ends::Ends;
@@ -103,7 +104,7 @@ fn copied_bytes(copied: &Copied) -> usize {
 #[derive(Debug)]
 pub struct Groups {
     pub(super) logs: Logs,
-    pub(super) answers: AnswerWriter,
+    answers: AnswerWriter,
     ends: Ends,
     /// The group whose old notes are forgotten next.
     aged: u32,
@@ -205,8 +206,8 @@ pub struct Applied {
     answers: Vec<(Partition, Answer)>,
     /// Notes of changes that were copied.
     notes: Vec<(Partition, Vec<Note>)>,
-    /// The groups that applied something.
-    moved: BTreeSet<Partition>,
+    /// The groups that applied something, and how far they came, in this order.
+    moved: Vec<(Partition, Reached)>,
     /// Groups that were founded, or forgot requests.
     pub remember_since: Vec<(Partition, u64)>,
 }
@@ -326,8 +327,8 @@ impl Applied {
         if group.forgotten_us != forgotten_us {
             self.remember_since.push((partition, group.forgotten_us));
         }
-        if !commit.apply.is_empty() {
-            self.moved.insert(partition);
+        if !commit.apply.is_empty() || commit.copied.is_some() {
+            self.moved.push((partition, Reached::of(group)));
         }
         is_unsettled
     }
@@ -345,7 +346,6 @@ impl Applied {
         if !copied.notes.is_empty() {
             self.notes.push((group, copied.notes.clone()));
         }
-        self.moved.insert(group);
     }
 
     /// Notes which items changed, for groups that want this, and takes over copied notes.
@@ -427,7 +427,7 @@ impl Applied {
             let kept = &mut groups.answers;
             kept.keep(statements, &shared.answers, &self.answers, buffer)?;
             let moved = std::mem::take(&mut self.moved);
-            (groups.logs).note_applied(statements.connection, moved, buffer)?;
+            (groups.logs.progress).note(statements.connection, &moved, buffer)?;
         }
         Ok(rows)
     }

@@ -6,7 +6,7 @@
 
 use rusqlite::{Connection, OptionalExtension};
 
-use super::answers::Answers;
+use super::answers::{Answers, Round};
 use super::changes::Groups;
 use super::logs::Logs;
 use crate::protocol::id::{Partition, TableId};
@@ -22,7 +22,8 @@ const NOTES: u32 = 1_000;
 #[derive(Debug, Default)]
 pub struct Cleaning {
     has_begun: bool,
-    has_answers: bool,
+    /// None once all answers were looked through.
+    answers: Option<Round>,
     /// The table and the group whose notes were looked at last; none once all were.
     notes: Option<(i64, i64)>,
 }
@@ -35,28 +36,25 @@ impl Groups {
         places: &Answers,
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<bool> {
-        let Groups {
-            logs,
-            answers,
-            cleaning,
-            ..
-        } = self;
+        let Groups { logs, cleaning, .. } = self;
         if !cleaning.has_begun {
             *cleaning = Cleaning {
                 has_begun: true,
-                has_answers: true,
+                answers: Some(Round::default()),
                 notes: Some((i64::MIN, -1)),
             };
-            answers.begin_again();
         }
         for _ in 0..ANSWERS {
-            cleaning.has_answers =
-                cleaning.has_answers && answers.look_through(statements, places, buffer)?;
+            if let Some(round) = &mut cleaning.answers
+                && !round.look_through(statements, places, buffer)?
+            {
+                cleaning.answers = None;
+            }
         }
         if let Some(after) = cleaning.notes {
             cleaning.notes = forget_notes(statements.connection, logs, after)?;
         }
-        cleaning.has_begun = cleaning.has_answers || cleaning.notes.is_some();
+        cleaning.has_begun = cleaning.answers.is_some() || cleaning.notes.is_some();
         Ok(cleaning.has_begun)
     }
 }

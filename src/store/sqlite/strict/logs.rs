@@ -12,14 +12,14 @@
 //! Items lie in the tables that every file of the store has. Entries that a group does not need any
 //! more are deleted many at a time, since neighbours share pages.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use rusqlite::{Connection, OptionalExtension};
 use serde::{Deserialize, Serialize};
 
-use super::applied::{self, Reached, Recent};
+use super::applied::{self, Progress, Reached};
 use super::bytes::{decode, encode};
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
@@ -41,8 +41,15 @@ pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS answers(id INTEGER PRIMARY KEY, answers BLOB NOT NULL);
 ";
 
-/// How many entries are deleted at a time: this takes a millisecond or two.
-const DELETED_TOGETHER: usize = 2_048;
+/// Writes an entry.
+pub const INSERT: &str = "INSERT INTO log(id, partition, place, entry) VALUES(?1, ?2, ?3, ?4)";
+
+/// How many entries are deleted at a time: this takes some milliseconds.
+const DELETED_TOGETHER: usize = 4_096;
+/// The table is emptied and filled again if at most so many entries stay, with so many bytes. That
+/// costs less than deleting four times as many.
+const MAX_REWRITTEN: usize = DELETED_TOGETHER / 4;
+const MAX_REWRITTEN_BYTES: usize = 2 << 20;
 /// Large entries are deleted sooner: once they have this many bytes.
 const MAX_RELEASED_BYTES: usize = 16 << 20;
 
@@ -65,8 +72,8 @@ struct Settled {
 impl Settled {
     /// The last entry that the group has applied, and its offset after that.
     fn with(&self, reached: Option<Reached>) -> ((Index, Term), u64) {
-        let Reached { entry, offset } = reached.unwrap_or_default();
-        (entry, offset.unwrap_or(self.offset))
+        let (entry, offset) = reached.map_or(((0, 0), 0), |it| (it.entry, it.offset));
+        (entry, offset.max(self.offset))
     }
 }
 
@@ -101,7 +108,7 @@ impl Kin {
 #[derive(Debug, Default)]
 pub struct Logs {
     pub groups: BTreeMap<Partition, Kin>,
-    recent: Recent,
+    pub progress: Progress,
     next_id: i64,
     /// Rows of entries that nobody needs.
     released: Vec<i64>,
@@ -132,12 +139,14 @@ fn no_log(group: Partition, index: Index) -> StoreError {
 /// Reads what the tables say of the groups, but for the entries themselves. The inner error says
 /// what is damaged.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError>> {
-    let mut logs = Logs::default();
-    let (reached, recent) = match applied::load(connection)? {
+    let progress = match applied::load(connection)? {
         Ok(loaded) => loaded,
         Err(damage) => return Ok(Err(damaged(&"what strict groups have applied", &damage))),
     };
-    logs.recent = recent;
+    let mut logs = Logs {
+        progress,
+        ..Logs::default()
+    };
     let mut select = connection.prepare("SELECT partition, state FROM groups")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -150,7 +159,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
                 return Ok(Err(damaged(&what, &damage)));
             }
         };
-        let (applied, offset) = settled.with(reached.get(&group).copied());
+        let (applied, offset) = settled.with(logs.progress.of(group));
         let kin = Kin::founded(Group {
             vote: settled.vote,
             members: settled.members,
@@ -318,18 +327,6 @@ impl Logs {
         Ok(true)
     }
 
-    /// Writes how far these groups have applied their logs.
-    pub fn note_applied(
-        &mut self,
-        connection: &Connection,
-        groups: BTreeSet<Partition>,
-        buffer: &mut Vec<u8>,
-    ) -> rusqlite::Result<()> {
-        let known = &self.groups;
-        let reached = |group| known.get(&group).map(|kin| Reached::of(&kin.group));
-        self.recent.note(connection, groups, reached, buffer)
-    }
-
     /// Writes entries to the log of a group that has them all before, and deletes those that they
     /// replace.
     pub fn append(
@@ -403,10 +400,46 @@ impl Logs {
         }
         let is_due = self.released.len() >= DELETED_TOGETHER
             || (self.released_bytes >= MAX_RELEASED_BYTES && !self.released.is_empty());
-        if is_due {
+        if is_due && !self.rewrite(connection)? {
             self.delete_released(connection)?;
         }
         Ok(())
+    }
+
+    /// Gets rid of all released entries by emptying the table and writing the others again, if these are
+    /// few. Returns whether it did. SQLite writes each page once more from which it deletes a row, but
+    /// none of a table that it empties.
+    fn rewrite(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
+        let count: usize = self.groups.values().map(|kin| kin.ids.len()).sum();
+        let is_usual = (DELETED_TOGETHER..2 * DELETED_TOGETHER).contains(&self.released.len());
+        if count > MAX_REWRITTEN || !is_usual {
+            return Ok(false);
+        }
+        let mut select = connection.prepare_cached("SELECT entry FROM log WHERE id = ?1")?;
+        let (mut staying, mut bytes) = (Vec::with_capacity(count), 0);
+        for (group, kin) in &self.groups {
+            for (id, index) in kin.ids.iter().zip(kin.first..) {
+                let found = select.query_row([id], |row| row.get::<_, Vec<u8>>(0));
+                // Whoever reads an entry that is gone is told so.
+                let Some(entry) = found.optional()? else {
+                    return Ok(false);
+                };
+                bytes += entry.len();
+                if bytes > MAX_REWRITTEN_BYTES {
+                    return Ok(false);
+                }
+                staying.push((*id, group.0, index.cast_signed(), entry));
+            }
+        }
+        staying.sort_unstable_by_key(|(id, ..)| *id);
+        connection.prepare_cached("DELETE FROM log")?.execute([])?;
+        let mut insert = connection.prepare_cached(INSERT)?;
+        for row in staying {
+            insert.execute(row)?;
+        }
+        self.released.clear();
+        self.released_bytes = 0;
+        Ok(true)
     }
 
     /// Deletes the oldest of the released entries. Each group loses its own in their order, so that
@@ -414,7 +447,7 @@ impl Logs {
     fn delete_released(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         self.released_bytes = 0;
         self.released.sort_unstable();
-        let count = self.released.len().min(2 * DELETED_TOGETHER);
+        let count = self.released.len().min(DELETED_TOGETHER);
         let mut delete = connection.prepare_cached("DELETE FROM log WHERE id BETWEEN ?1 AND ?2")?;
         for run in self.released[..count].chunk_by(|id, next| *next == id + 1) {
             delete.execute((run[0], run[run.len() - 1]))?;

@@ -122,6 +122,60 @@ fn strict_commits_that_were_answered_are_in_the_files() {
     store.close();
 }
 
+/// The table of the log is emptied and filled again in the first case, and rows are deleted in the other.
+#[test]
+fn entries_that_are_needed_stay_when_thousands_around_them_go() {
+    for needed in [40, 2_000] {
+        let dir = dir();
+        let log: Vec<_> = (1..=needed).map(|it| putting(it, "a", "kept")).collect();
+        let store = shared(&dir, &[0, 1], &[]);
+        for (turn, part) in (0..).zip(log.chunks(log.len() / 10)) {
+            done(&*store, commit(0, part, part));
+            let others = (1..=1_000).map(|it| putting(turn * 1_000 + it, "b", "gone"));
+            let others: Vec<_> = others.collect();
+            let mut trimming = commit(1, &others, &others);
+            trimming.trim_before = (turn + 1) * 1_000;
+            done(&*store, trimming);
+        }
+        store.close();
+        let store = open(&dir, 1);
+        let kept = store.strict().expect("reads").groups;
+        let firsts = (kept[0].first, kept[1].first);
+        assert!(firsts.0 == 1 && firsts.1 > 8_000, "{firsts:?}");
+        let entries = |group: u32, from: u64| {
+            let (group, max_bytes) = (Partition(group), usize::MAX);
+            let request = StrictRequest::Entries {
+                group,
+                from,
+                max_bytes,
+            };
+            match strict(&*store, request) {
+                Ok(StrictReply::Entries(entries)) => entries,
+                other => panic!("not entries: {other:?}"),
+            }
+        };
+        assert!(entries(0, 1).iter().eq(log.iter().map(|it| &**it)));
+        assert_eq!(entries(1, 10_000).len(), 1);
+    }
+}
+
+#[test]
+fn forgotten_answers_go_while_others_are_written() {
+    let dir = dir();
+    let store = shared(&dir, &[0], &[]);
+    // Each commit makes a row, and each answer was sent at the time of its index.
+    for index in 1..=600 {
+        let log = [match index % 50 {
+            0 => entry(index, Command::Forget { before_us: index }),
+            _ => putting(index, "a", "value"),
+        }];
+        done(&*store, commit(0, &log, &log));
+    }
+    let count = "SELECT count(*) FROM answers";
+    let rows = strict_tool(&dir).query_row(count, [], |row| row.get::<_, i64>(0));
+    assert_eq!(rows, Ok(49));
+}
+
 #[test]
 fn a_damaged_strict_log_is_named_and_nothing_of_it_is_taken_for_absent() {
     let dir = dir();

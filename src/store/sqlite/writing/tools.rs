@@ -15,6 +15,7 @@ use crate::protocol::effect::StoreError;
 use crate::protocol::id::TableId;
 use crate::sqlite::older::{self, OlderKeys};
 use crate::sqlite::strict::changes::Groups;
+use crate::sqlite::strict::logs;
 use crate::sqlite::unfiled::Hand;
 
 /// How many rows one statement adds to the index: beginning and ending a statement costs as much as
@@ -105,9 +106,7 @@ impl<'c> Statements<'c> {
                 "INSERT INTO changes(table_id, sequence, item, partition, state, key)
                  VALUES(?1, ?2, ?3, ?4, ?5, ?6)",
             ),
-            insert_entry: kept(
-                "INSERT INTO log(id, partition, place, entry) VALUES(?1, ?2, ?3, ?4)",
-            ),
+            insert_entry: kept(logs::INSERT),
             insert_answers: kept("INSERT INTO answers(id, answers) VALUES(?1, ?2)"),
             next_answers: kept("SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id LIMIT 1"),
             find_older: kept(older::FIND),
