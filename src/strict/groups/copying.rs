@@ -19,7 +19,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::super::entry::{Entry, Index};
-use super::super::id::{ItemKey, NodeId, Partition};
+use super::super::id::{ItemKey, NodeId};
 use super::super::raft;
 use super::super::sabotage::{Variant, broken};
 use super::super::storage::{Copied, Lack, Mark, Page, State, StrictReply, StrictRequest};
@@ -84,6 +84,8 @@ pub(super) struct Copying {
     held_bytes: usize,
     /// What the leader said at this entry: whether this member shall have the log alone.
     keeps_log: Option<(Index, bool)>,
+    /// For how long it has paused without knowing that, since it last asked.
+    unsure_ms: u64,
     /// Whether its log has to begin anew after the state of another member.
     lacks_log: bool,
     /// Whether it has all that it shall have.
@@ -110,6 +112,7 @@ impl Copying {
             held: VecDeque::new(),
             held_bytes: 0,
             keeps_log: None,
+            unsure_ms: 0,
             lacks_log: false,
             rests: false,
         })
@@ -207,7 +210,8 @@ impl Group {
                     self.lose_items(shell);
                     if let Some(copying) = &mut self.copying {
                         copying.keeps_log = Some((applied.0, keeps_log));
-                        copying.lacks_log = keeps_log;
+                        // A page without items may be on its way, and must not pass for all of them.
+                        copying.lacks_log |= keeps_log;
                     }
                     self.go_on_copying(shell);
                 }
@@ -343,8 +347,15 @@ impl Group {
                 );
             }
             Some(Lack::Everything) if is_over => self.leave(shell),
-            // The leader is about to say whether this member shall have the items.
-            Some(Lack::Everything) if keeps_log.is_none() => copying.pause(shell, PAUSE_MS),
+            // The leader is about to say whether this member shall have the items, unless the member
+            // has let go of the entry that says so. Then it asks for the group's state after a while.
+            Some(Lack::Everything) if keeps_log.is_none() => {
+                copying.unsure_ms = (copying.unsure_ms + PAUSE_MS) % PATIENCE_MS;
+                match copying.unsure_ms == 0 && self.raft.leader().is_some() {
+                    true => self.ask_for_page(shell),
+                    false => copying.pause(shell, PAUSE_MS),
+                }
+            }
             Some(Lack::Entries { until }) => {
                 if self.stored.0 >= until {
                     copying.lack = None;
@@ -401,7 +412,7 @@ impl Group {
     fn ask_for_page(&mut self, shell: &mut Shell) {
         let vain = self.copying.as_ref().map_or(0, |copying| copying.vain);
         let source = self.source(shell, vain);
-        let keeps_log = self.keeps_log() == Some(true);
+        let keeps_log = self.keeps_log() != Some(false);
         let Some(copying) = &mut self.copying else {
             return;
         };
@@ -573,22 +584,5 @@ impl Group {
         } else {
             self.go_on_copying(shell);
         }
-    }
-}
-
-/// The store read a page for another member.
-pub(super) fn on_page_read(
-    shell: &mut Shell,
-    (group, to, number): (Partition, NodeId, u64),
-    reply: Result<StrictReply, String>,
-) {
-    match reply {
-        Ok(StrictReply::Page(page)) => shell.talk(to, group, Talk::Page { number, page }),
-        Ok(_) => {}
-        // The other member asks elsewhere after a while.
-        Err(error) => shell.fault(format!(
-            "node {to} cannot copy partition {} from this node: {error}",
-            group.0
-        )),
     }
 }

@@ -1,12 +1,13 @@
 //! What becomes of the store's replies.
 
 use super::super::entry::Index;
-use super::super::id::{ItemKey, Partition};
+use super::super::id::{ItemKey, NodeId, Partition};
 use super::super::request::{Item, Left, Refusal, Response, Version};
 use super::super::storage::StrictReply;
 use super::super::transactions::claim;
-use super::shell::{Job, Served};
-use super::{Groups, Reply, copying, mending};
+use super::messages::Talk;
+use super::shell::{Job, Served, Shell};
+use super::{Groups, Reply, mending};
 
 impl Job {
     /// The group whose items were read for a client.
@@ -110,7 +111,7 @@ impl Groups {
             // A member that lets go of its items while they are read would take them for deleted.
             Job::Page { group, .. } if !self.is_whole(group) => {}
             Job::Page { group, to, number } => {
-                copying::on_page_read(&mut self.shell, (group, to, number), reply);
+                on_page_read(&mut self.shell, (group, to, number), reply);
             }
             Job::Row { group, to, .. } => {
                 let reply = reply.ok().filter(|_| self.is_whole(group));
@@ -252,5 +253,22 @@ impl Groups {
             }
             _ => {}
         }
+    }
+}
+
+/// The store read a page for another member.
+fn on_page_read(
+    shell: &mut Shell,
+    (group, to, number): (Partition, NodeId, u64),
+    reply: Result<StrictReply, String>,
+) {
+    match reply {
+        Ok(StrictReply::Page(page)) => shell.talk(to, group, Talk::Page { number, page }),
+        Ok(_) => {}
+        // The other member asks elsewhere after a while.
+        Err(error) => shell.fault(format!(
+            "node {to} cannot copy partition {} from this node: {error}",
+            group.0
+        )),
     }
 }

@@ -2,10 +2,12 @@
 
 use std::sync::Arc;
 
-use super::super::super::entry::{Member, Term};
+use super::super::super::entry::{Member, Members, Term};
 use super::super::super::id::Partition;
 use super::super::super::request::{Attempt, Name, Request, Response};
+use super::super::super::storage::Lack;
 use super::super::Event;
+use super::super::messages::Talk;
 use super::clients::key;
 use super::looks::look;
 use super::outages::{ask, is_done, leads, put};
@@ -57,6 +59,20 @@ fn logs(world: &World, partition: u32) -> Vec<Member> {
     let mut groups = groups.filter_map(|groups| groups.groups.get(&Partition(partition)));
     let leader = groups.find(|group| group.leads);
     leader.map_or_else(Vec::new, |group| group.raft.members().logs.clone())
+}
+
+/// Lets time pass, a millisecond at a time, until this holds.
+fn until(world: &mut World, is_so: impl Fn(&World) -> bool) {
+    while !is_so(world) {
+        world.run_until(world.now_ms + 1);
+        assert!(world.now_ms < 30_000, "it does not come to that");
+    }
+}
+
+/// The members of partition 0, as the first node knows them.
+fn members(world: &World) -> Members {
+    let groups = world.nodes[0].groups.as_ref().expect("it runs");
+    groups.groups[&Partition(0)].raft.members().clone()
 }
 
 #[test]
@@ -112,25 +128,15 @@ fn writes_go_on_without_two_of_five_nodes() {
 #[test]
 fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     let mut world = World::new(FIVE, 1);
-    let until = |world: &mut World, is_so: &dyn Fn(&World) -> bool| {
-        while !is_so(world) {
-            world.run_until(world.now_ms + 1);
-            assert!(world.now_ms < 30_000, "it does not come to that");
-        }
-    };
-    let members = |world: &World| {
-        let groups = world.nodes[0].groups.as_ref().expect("it runs");
-        groups.groups[&Partition(0)].raft.members().clone()
-    };
     // The others keep the log from its first entry for a member that has none, so a newcomer needs
     // nothing else.
-    until(&mut world, &|world| !world.nodes[2].store.groups.is_empty());
+    until(&mut world, |world| !world.nodes[2].store.groups.is_empty());
     world.crash(2);
     assert!(is_done(&ask(&mut world, 0, &put("first"), 3_000)));
     // It gets the entry that names it before that is committed.
-    until(&mut world, &|world| !members(world).logs.is_empty());
+    until(&mut world, |world| !members(world).logs.is_empty());
     world.pause(1, 500);
-    until(&mut world, &|world| !members(world).outgoing.is_empty());
+    until(&mut world, |world| !members(world).outgoing.is_empty());
     let keeper = members(&world).logs[0].node.0 as usize - 1;
     world.crash(keeper);
     let kept = &world.nodes[keeper].store.groups[&Partition(0)];
@@ -139,6 +145,53 @@ fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     world.crash(0);
     world.start(keeper);
     assert!(is_done(&ask(&mut world, 1, &put("more"), 10_000)));
+}
+
+/// The page that it waits for has the group's state, and no items.
+#[test]
+fn a_node_that_shall_have_the_items_after_all_does_not_go_without_them() {
+    for after_ms in 0..150 {
+        let mut world = World::new(FIVE, 1);
+        write_all(&mut world, 0);
+        world.crash(2);
+        until(&mut world, |world| !members(world).logs.is_empty());
+        let keeper = members(&world).logs[0].node.0 as usize - 1;
+        until(&mut world, |world| {
+            let groups = world.nodes[keeper].groups.as_ref();
+            groups.is_some_and(|groups| groups.is_member(Partition(0)))
+        });
+        world.run_until(world.now_ms + after_ms);
+        let behind = Talk::Behind {
+            applied: (99, 1),
+            keeps_log: false,
+        };
+        let groups = world.nodes[keeper].groups.as_mut().expect("it runs");
+        groups.with(Partition(0), |group, shell| {
+            group.on_talk(shell, id(0), behind);
+        });
+        let effects = std::mem::take(&mut groups.shell.effects);
+        world.carry_out(keeper, effects);
+        world.run_until(world.now_ms + 1_500);
+        let copy = &world.nodes[keeper].store.groups[&Partition(0)];
+        let is_right = copy.lack.is_some() || !copy.items.is_empty();
+        assert!(is_right, "told after {after_ms} ms");
+    }
+}
+
+/// A late word that it is no member has a node let go of the entry that took it in again. The leader sees
+/// nothing lacking in its log.
+#[test]
+fn a_node_that_has_let_go_of_its_members_asks_for_them() {
+    let mut world = World::new(Plan::CALM, 1);
+    write_all(&mut world, 0);
+    world.crash(2);
+    let copy = world.nodes[2].store.groups.get_mut(&Partition(0));
+    let copy = copy.expect("it is a member");
+    (copy.members, copy.lack) = (Members::default(), Some(Lack::Everything));
+    world.start(2);
+    write_all(&mut world, 0);
+    assert_eq!(world.nodes[2].store.groups[&Partition(0)].lack, None);
+    assert_eq!(world.is_laid_out(), Ok(()));
 }
 
 /// Its own log still says that it keeps the log alone, and the others' do not reach back to there.

@@ -318,6 +318,11 @@ impl World {
         if groups.has_gathered() {
             groups.step(now, Event::Pause, &mut effects);
         }
+        self.carry_out(node, effects);
+    }
+
+    /// Does what a node's groups ask for.
+    pub fn carry_out(&mut self, node: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
