@@ -72,7 +72,7 @@ fn strict_commits_that_were_answered_are_in_the_files() {
     let (send, receive) = mpsc::channel();
     let value = "x".repeat(5_000);
     let writer = std::thread::spawn(move || {
-        for index in 1..=ENTRIES {
+        for index in 1.. {
             for group in 0..GROUPS {
                 let entry = [putting(index, &format!("item {}", index % 40), &value)];
                 let mut commit = commit(group, &entry, &entry);
@@ -80,7 +80,8 @@ fn strict_commits_that_were_answered_are_in_the_files() {
                 let done = strict(&*store, StrictRequest::Commit(commit));
                 assert_eq!(done, Ok(StrictReply::Done));
             }
-            if send.send(index).is_err() {
+            // It goes on for as long as copies are made, and until the log has to be trimmed.
+            if send.send(index).is_err() && index >= ENTRIES {
                 break;
             }
         }
@@ -122,7 +123,7 @@ fn strict_commits_that_were_answered_are_in_the_files() {
     store.close();
 }
 
-/// The table of the log is emptied and filled again in the first case, and rows are deleted in the other.
+/// The table of the log is emptied and filled again while few are needed; else rows are deleted.
 #[test]
 fn entries_that_are_needed_stay_when_thousands_around_them_go() {
     for needed in [40, 2_000] {
