@@ -40,9 +40,8 @@ struct Places {
     /// Since when each group remembers requests, by the time when they were first sent. Every group
     /// of the file is here.
     since_us: BTreeMap<Partition, u64>,
-    /// How often that changed, and the latest of these times.
+    /// How often that changed.
     changes: u64,
-    latest_us: u64,
     /// The row of each answer, by the hash of group and name.
     rows: HashMap<u64, i64>,
     /// Other rows of answers with the same hash: mostly older answers to the same request.
@@ -158,9 +157,6 @@ impl Answers {
             let mut places = self.write();
             places.since_us.extend(groups);
             places.changes += 1;
-            // A group that this node has left has forgotten everything, which says nothing of others.
-            let times = places.since_us.values().filter(|it| **it != u64::MAX);
-            places.latest_us = times.copied().max().unwrap_or(0);
         }
     }
 
@@ -261,8 +257,6 @@ pub struct Round {
     looked_at: i64,
     /// A damaged row that was met.
     damaged_at: Option<i64>,
-    /// Whether it ends at the first row of which no group can have forgotten anything yet.
-    spares_young: bool,
 }
 
 impl AnswerWriter {
@@ -297,10 +291,7 @@ impl AnswerWriter {
             }
             if self.round.is_none() && self.changes != known.changes {
                 self.changes = known.changes;
-                self.round = Some(Round {
-                    spares_young: true,
-                    ..Round::default()
-                });
+                self.round = Some(Round::default());
             }
             drop(known);
             // With one for each new row, the end of the round would stay as far away as it is.
@@ -338,12 +329,6 @@ impl Round {
             return Ok(true);
         };
         let mut known = places.write();
-        let is_young = |(group, answer): &(Partition, Answer)| {
-            answer.sent_us >= known.latest_us && known.remembers(*group, answer)
-        };
-        if self.spares_young && together.iter().all(is_young) {
-            return Ok(false);
-        }
         let (kept, forgotten): (Together, Together) = together
             .into_iter()
             .partition(|(group, answer)| known.remembers(*group, answer));

@@ -168,13 +168,15 @@ fn forgotten_answers_go_while_others_are_written() {
     for index in 1..=600 {
         let log = [match index % 50 {
             0 => entry(index, Command::Forget { before_us: index }),
+            // The clock of this one's client is ahead, which must not keep the later ones.
+            1 if index == 1 => entry(index, putting(9_999, "a", "value").command.clone()),
             _ => putting(index, "a", "value"),
         }];
         done(&*store, commit(0, &log, &log));
     }
     let count = "SELECT count(*) FROM answers";
     let rows = strict_tool(&dir).query_row(count, [], |row| row.get::<_, i64>(0));
-    assert_eq!(rows, Ok(49));
+    assert_eq!(rows, Ok(50));
 }
 
 #[test]
