@@ -18,6 +18,8 @@ use bytes::Bytes;
 use super::request::{Condition, Verdict, Version};
 
 #[cfg(test)]
+mod naive;
+#[cfg(test)]
 mod tests;
 
 /// A request as its client knows it. Times are on one clock, in any unit.
@@ -204,6 +206,8 @@ struct Search<'a> {
     /// The writes without an answer: puts by their value, and deletions.
     puts: BTreeMap<&'a Bytes, Vec<usize>>,
     deletions: Vec<usize>,
+    /// The puts without an answer that no read needs for the value that it showed.
+    spare: Vec<usize>,
 }
 
 impl<'a> Search<'a> {
@@ -249,12 +253,16 @@ impl<'a> Search<'a> {
             value,
         }));
         steps.sort_by_key(|step| step.version);
+        let read: BTreeSet<&Bytes> = steps.iter().filter_map(|step| step.value).collect();
+        let spare = (puts.iter()).filter(|(value, puts)| puts.len() > 1 || !read.contains(*value));
+        let spare = spare.flat_map(|(_, puts)| puts).copied().collect();
         Search {
             operations,
             answered,
             steps,
             puts,
             deletions,
+            spare,
         }
     }
 
@@ -404,7 +412,7 @@ impl<'a> Search<'a> {
         } else {
             let writer = match step.value {
                 Some(value) => self.choose(&state, horizon, self.puts.get(value)?)?,
-                None => self.choose(&state, horizon, self.puts.values().flatten())?,
+                None => self.choose(&state, horizon, &self.spare)?,
             };
             state.unanswered.insert(writer);
         }
@@ -436,7 +444,7 @@ impl<'a> Search<'a> {
         }
         // The only one that can have made the next change is not the one before it.
         let is_free = |put: &&usize| writers.len() > 1 || !writers.contains(put);
-        let puts = self.puts.values().flatten().filter(is_free);
+        let puts = self.spare.iter().filter(is_free);
         if is_blocked
             && is_allowed(Present::Unseen)
             && let Some(put) = self.choose(state, horizon, puts)
@@ -458,7 +466,7 @@ impl<'a> Search<'a> {
         }
         let puts: Vec<&usize> = match step.value {
             Some(value) => self.puts.get(value).into_iter().flatten().collect(),
-            None => self.puts.values().flatten().collect(),
+            None => self.spare.iter().collect(),
         };
         let can_be = |put: &&usize| {
             self.operations[**put].begun <= horizon && !state.unanswered.contains(put)

@@ -190,3 +190,13 @@ fn one_lost_write_may_have_made_way_for_another() {
     possible(&[first.clone(), unseen, swap.clone(), seen.clone()]);
     impossible(&[first, swap, seen], 3);
 }
+
+#[test]
+fn a_lost_write_that_somebody_saw_is_kept_for_its_place() {
+    possible(&[
+        lost(1, put_if(Condition::None, "a")),
+        lost(2, put_if(Condition::None, "b")),
+        operation(3, 4, put_if(Condition::Exists, "c"), done(4)),
+        get(5, 6, Some(("a", 5))),
+    ]);
+}
