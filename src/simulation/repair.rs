@@ -224,6 +224,26 @@ fn a_read_that_meets_damage_has_it_mended_soon() {
     }
 }
 
+/// Its questions about a damaged row are lost, and it has left before it would ask again.
+#[test]
+fn a_node_that_has_left_fetches_no_rows() {
+    let mut world = world(3, 4, KEEPS_ALL);
+    fill(&mut world, 20);
+    agree(&mut world);
+    let mut keys = (0..20).map(key);
+    let damaged = keys.find(|key| world.damage(3, RAW_TABLE, key));
+    let damaged = damaged.expect("the node has rows");
+    (0..3).for_each(|other| world.cut(3, other));
+    world.ask(3, RAW_TABLE, &damaged, |request| request);
+    world.run(300);
+    world.mend();
+    assert!(world.leave(3));
+    assert!(world.run_until(PATIENCE_MS, |world| world.is_gone(3)));
+    let writes = world.row_writes;
+    world.run(30_000);
+    assert_eq!(world.row_writes, writes);
+}
+
 #[test]
 fn who_is_only_asked_has_compared_too() {
     let mut world = world(5, 3, KEEPS_ALL);

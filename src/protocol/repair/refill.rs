@@ -186,6 +186,7 @@ impl Refill {
         if self.tasks.is_empty() && self.version.is_none() {
             return None;
         }
+        self.drop_unowned(io);
         self.drop_dead_sources(io);
         self.ask_sources(io, trees);
         if self.version.is_none() || self.tasks.values().any(|task| task.layout) {
@@ -235,6 +236,15 @@ impl Refill {
                 }
             }
         }
+    }
+
+    /// Stops mending partitions that this node owns no more: their rows would come as strays.
+    fn drop_unowned(&mut self, io: &Io<'_>) {
+        let Some(ring) = io.cluster.ring() else {
+            return;
+        };
+        let owns = |it: &Difference| owners(ring, it.partition, it.class).contains(&io.me);
+        self.tasks.retain(|it, task| task.layout || owns(it));
     }
 
     /// Gives up a source that is down once another one has given its rows, or this node is one itself:
