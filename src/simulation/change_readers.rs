@@ -3,7 +3,9 @@
 //!
 //! What must hold: when the faults are over and the copy has caught up, it equals the table; the
 //! reader never has to begin anew while an owner keeps what follows; and when the node that it
-//! follows dies, it goes on at another one from its place, and not from the beginning.
+//! follows dies, it goes on at another one from its place, and not from the beginning. The copy may
+//! differ in the two ways that `docs/guarantees.md` and `docs/changes.md` name: it may keep a write
+//! that was lost with its only disk, and miss a change after a disk has lied.
 
 #[cfg(test)]
 pub(super) mod ends;
@@ -14,6 +16,8 @@ mod model;
 
 use std::collections::BTreeMap;
 
+use bytes::Bytes;
+
 use super::history::History;
 use super::plan::SimulationPlan;
 use super::{NO_UPKEEP, Violation, World};
@@ -22,7 +26,7 @@ use crate::protocol::changes::{Begin, Changes, ChangesAsk, Cursor};
 use crate::protocol::effect::{Input, RequestId};
 use crate::protocol::id::ItemKey;
 use crate::protocol::message::{Refusal, Response};
-use crate::protocol::siblings::StateHash;
+use crate::protocol::siblings::{SiblingSet, StateHash};
 
 /// The tables whose changes are kept. The reader follows one of them.
 pub const TABLES: [&str; 2] = ["raw", "cold"];
@@ -37,8 +41,8 @@ pub struct Follower {
     table: &'static str,
     asked: Option<(RequestId, u64)>,
     cursor: Option<Cursor>,
-    /// The last state that it got of each item; none if the item was gone.
-    copy: BTreeMap<ItemKey, Option<StateHash>>,
+    /// The last state that it got of each item that is there, and the values in it.
+    copy: BTreeMap<ItemKey, (StateHash, Vec<Bytes>)>,
     /// Whether it was told that no owner keeps what follows.
     is_broken: bool,
 }
@@ -99,8 +103,16 @@ impl Follower {
     fn take(&mut self, changes: Changes) -> usize {
         let count = changes.items.len();
         for item in changes.items {
-            let is_gone = matches!(item.response, Response::Absent { .. });
-            self.copy.insert(item.key, (!is_gone).then_some(item.state));
+            let values = match item.response {
+                Response::Absent { .. } => {
+                    self.copy.remove(&item.key);
+                    continue;
+                }
+                Response::Value(value) => vec![value.value],
+                Response::Siblings { set, .. } => values(&set).cloned().collect(),
+                _ => Vec::new(),
+            };
+            self.copy.insert(item.key, (item.state, values));
         }
         self.cursor = Some(changes.cursor);
         count
@@ -121,12 +133,13 @@ impl Follower {
         quiet == 2
     }
 
-    /// Compares the copy with a table that has come to rest.
+    /// Compares the copy with a table that has come to rest; `has_lied` says whether a disk has.
     pub fn check(
         mut self,
         world: &mut World,
         plan: &SimulationPlan,
         items: &[History],
+        has_lied: bool,
     ) -> Result<(), Violation> {
         let violation = |world: &World, item: Option<&ItemKey>, what: String| Violation {
             invariant: 1,
@@ -157,8 +170,9 @@ impl Follower {
             let set = world.stored(node.unwrap_or_default(), self.table, &history.key);
             let is_there = !set.is_absent() && !set.has_ended(world.true_us());
             let stored = is_there.then(|| set.hash());
-            let told = self.copy.get(&history.item).copied().flatten();
-            if told != stored {
+            let (told, values) = self.copy.remove(&history.item).unzip();
+            let is_lost = |value: &Bytes| plan.destroys() && is_lost(history, &set, value);
+            if told != stored && !has_lied && !values.iter().flatten().any(is_lost) {
                 let what = format!(
                     "a reader of changes has {told:?} of {}, and {stored:?} is stored",
                     history.name()
@@ -207,6 +221,19 @@ impl Follower {
             }),
         }
     }
+}
+
+fn values(set: &SiblingSet) -> impl Iterator<Item = &Bytes> {
+    set.siblings().filter_map(|(_, it)| it.value.as_ref())
+}
+
+/// Whether a value is gone that nobody replaced, and that too few disks had acknowledged to last.
+fn is_lost(history: &History, stored: &SiblingSet, value: &Bytes) -> bool {
+    let Some(number) = history.write_of(value) else {
+        return false;
+    };
+    let is_replaced = history.writes.iter().any(|it| it.seen.contains(number));
+    !history.writes[number].survives && !is_replaced && values(stored).all(|it| it != value)
 }
 
 impl World {

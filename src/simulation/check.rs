@@ -230,7 +230,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         check_replicas(run, item, &set)?;
         let checked = match run.items[item].table.kind {
             kind @ Kind::Register { .. } => {
-                let forgets = forgets(kind, &set) || may_lose_keys(run, item);
+                let forgets = forgets(kind, &set);
                 check_register(&run.items[item], &set, forgets, run.world.now_ms).and_then(|()| {
                     match forgets || run.plan.sends_late {
                         // A write that is repeated late may be carried out only then.
@@ -256,7 +256,8 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         backup.check(&mut run.world, &run.plan, &run.items)?;
     }
     if let Some(follower) = run.follower.take() {
-        follower.check(&mut run.world, &run.plan, &run.items)?;
+        let has_lied = run.nemesis.counts.contains_key(&FaultKind::LyingDisk);
+        follower.check(&mut run.world, &run.plan, &run.items, has_lied)?;
     }
     match &run.world.violation {
         Some(violation) => Err(violation.clone()),
@@ -279,14 +280,6 @@ fn check_strict(run: &mut Run) -> Result<(), Violation> {
         Some(clients) => clients.check(&mut run.world, has_order, has_time),
         None => Ok(()),
     }
-}
-
-/// Whether a write may have been repeated when none of the nodes that knew its key was an owner any
-/// more: older keys stay behind when an item moves.
-fn may_lose_keys(run: &Run, item: usize) -> bool {
-    let moves = [FaultKind::Join, FaultKind::Leave, FaultKind::Remove];
-    let counts = moves.iter().filter_map(|kind| run.nemesis.counts.get(kind));
-    run.plan.sends_late && counts.sum::<u64>() >= u64::from(run.items[item].table.n)
 }
 
 type Checked = Result<(), (u8, String)>;
@@ -324,7 +317,7 @@ fn check_register(history: &History, set: &SiblingSet, forgets: bool, now_ms: u6
                 format!("the acknowledged write {value} is lost: {set:?}"),
             ));
         }
-        if is_shown && must_be_over.contains(number) && !forgets {
+        if is_shown && must_be_over.contains(number) && !forgets && !write.meets_new_owners {
             return Err((3, format!("the superseded write {value} is back: {set:?}")));
         }
     }

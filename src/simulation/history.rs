@@ -53,6 +53,9 @@ pub struct Write {
     pub ends_ms: Option<u64>,
     /// Whether some node's time was behind when it was sent, so that what had ended was there for it.
     pub meets_slow_time: bool,
+    /// Whether it was repeated when none of its first owners was one any more. Older keys stay behind
+    /// when an item moves, so it may have been carried out again.
+    pub meets_new_owners: bool,
 }
 
 /// A write that only owners acknowledged.

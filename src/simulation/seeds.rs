@@ -134,6 +134,28 @@ pub const FAILED: &[Failed] = &[
         lasts_ms: 6_000,
         found: "a new owner that counted as filled by nobody, because the old ones were down in turns",
     },
+    Failed {
+        seed: 30_784,
+        tempo: Tempo::Hectic,
+        faults: "clock-step,clock-drift,wipe,remove,lying-disk,wrong-name",
+        lasts_ms: 5_720,
+        found: "a write that was repeated after one removal had given its item two new owners: \
+                docs/http.md names that limit",
+    },
+    Failed {
+        seed: 40_202,
+        tempo: Tempo::Hectic,
+        faults: "clock-drift,founding",
+        lasts_ms: 657,
+        found: "a reader that keeps a refused write whose only copy is lost: docs/changes.md says so",
+    },
+    Failed {
+        seed: 35_129,
+        tempo: Tempo::Hectic,
+        faults: "clock-drift,lying-disk",
+        lasts_ms: 750,
+        found: "a reader that misses a change after a disk has lied: docs/guarantees.md says so",
+    },
 ];
 
 /// All plans that every build plays, with their seeds.

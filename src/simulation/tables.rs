@@ -12,6 +12,7 @@ use crate::protocol::catalog::{
 use crate::protocol::id::{NodeId, Position, TableId};
 use crate::protocol::machine::{Machine, Tables};
 use crate::reconcile::native::COUNTER;
+use crate::store::Store;
 
 /// Clients get the siblings of a conflict.
 pub const RAW_TABLE: &str = "raw";
@@ -132,6 +133,15 @@ impl World {
         };
         let position = Position::of(table, key);
         ring.preference(ring.partition(position)).to_vec()
+    }
+
+    /// The owners of an item, each with the incarnation of its disk.
+    pub fn owning_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
+        let mut owners = self.preference(table.name, key);
+        owners.truncate(table.n as usize);
+        let disks = self.nodes.iter();
+        let disks = disks.map(|sim| (sim.identity.node, sim.disk.store.incarnation()));
+        disks.filter(|(node, _)| owners.contains(node)).collect()
     }
 
     /// The id of a table, according to any live node.

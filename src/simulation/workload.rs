@@ -5,7 +5,7 @@
 //! identifies its write. `history.rs` records what clients did and which answers they got; checks
 //! that need only one answer run at once.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
@@ -22,6 +22,7 @@ use super::{World, expiry};
 use crate::clock::Dice;
 use crate::protocol::context::Context;
 use crate::protocol::effect::RequestId;
+use crate::protocol::id::NodeId;
 use crate::protocol::message::{Ask, ItemRequest, Refusal, Response};
 use crate::protocol::once::Once;
 
@@ -114,7 +115,8 @@ pub struct Run {
     cold: Vec<usize>,
     holdings: Vec<Vec<Holding>>,
     pending: BTreeMap<RequestId, Pending>,
-    late: VecDeque<Late>,
+    /// The writes to repeat, each with the disks that owned its item when it was first sent.
+    late: VecDeque<(Late, BTreeSet<(NodeId, u64)>)>,
     reader: Reader,
     pub follower: Option<Follower>,
     pub backup: Option<Backup>,
@@ -310,11 +312,28 @@ impl Run {
             self.send(node, sent.clone());
         }
         if self.plan.sends_late && once.is_some() {
-            self.late.push_back(sent);
+            self.late.push_back((sent, self.owning_disks(item)));
         }
-        if let Some(late) = self.late.pop_front_if(|late| late.due <= self.operations) {
-            self.send(node, late);
+        self.repeat_late(node);
+    }
+
+    fn owning_disks(&self, item: usize) -> BTreeSet<(NodeId, u64)> {
+        let history = &self.items[item];
+        self.world.owning_disks(history.table, &history.key)
+    }
+
+    /// Sends a node the oldest write again, if that is due.
+    fn repeat_late(&mut self, node: usize) {
+        let now = self.operations;
+        let Some((late, owners)) = self.late.pop_front_if(|(late, _)| late.due <= now) else {
+            return;
+        };
+        let item = late.pending.item;
+        if let Asked::Write { write, .. } = late.pending.of {
+            self.items[item].writes[write].meets_new_owners =
+                owners.is_disjoint(&self.owning_disks(item));
         }
+        self.send(node, late);
     }
 
     /// Sends a request to a node, for the first time or again.
@@ -376,6 +395,7 @@ impl Run {
             asked_ms: self.world.now_ms,
             ends_ms,
             meets_slow_time: self.plan.expires && self.world.has_slow_time(),
+            meets_new_owners: false,
         });
         let seen = held.seen;
         let ask = match value {
