@@ -396,9 +396,11 @@ impl Groups {
                 continue;
             }
             // Nobody answered for as long as an election takes to begin.
-            self.wake(question.request.partition);
+            let partition = question.request.partition;
+            self.wake(partition);
             question.patience_ms *= 2;
-            if question.asked == Some(self.shell.me.node) {
+            // A node that has let go of the group has dropped what its member had in hand.
+            if question.asked == Some(self.shell.me.node) && self.is_member(partition) {
                 self.look_around(number, question);
                 continue;
             }

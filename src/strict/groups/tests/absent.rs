@@ -22,7 +22,13 @@ const FIVE: Plan = Plan {
 
 /// Writes something in each partition, and waits for all answers.
 pub fn write_all(world: &mut World, node: usize) {
-    let requests: Vec<u64> = (0..world.plan.partitions)
+    let requests = ask_all(world, node);
+    await_all(world, &requests);
+}
+
+/// Sends a node a write for every partition.
+pub fn ask_all(world: &mut World, node: usize) -> Vec<u64> {
+    (0..world.plan.partitions)
         .map(|partition| {
             let (request, name) = (world.dice.roll(), u128::from(world.dice.roll()));
             let ask = Request {
@@ -44,7 +50,11 @@ pub fn write_all(world: &mut World, node: usize) {
             world.step(node, event);
             request
         })
-        .collect();
+        .collect()
+}
+
+/// These writes are done in time.
+pub fn await_all(world: &mut World, requests: &[u64]) {
     world.run_until(world.now_ms + 5_200);
     for (request, partition) in requests.iter().zip(0..) {
         let response = world.responses.remove(request);

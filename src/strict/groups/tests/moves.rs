@@ -4,9 +4,10 @@ use super::super::super::entry::{Member, Members};
 use super::super::super::id::Partition;
 use super::super::super::sabotage::Variant;
 use super::super::Groups;
-use super::absent::write_all;
+use super::absent::{ask_all, await_all, write_all};
 use super::clients::Doing;
 use super::looks::look;
+use super::outages::leads;
 use super::store::Store;
 use super::world::{Plan, World, id};
 use super::{is_found, play, seeds};
@@ -351,4 +352,21 @@ fn groups_that_have_rested_for_long_replace_a_leader_that_is_removed() {
     world.become_of(vec![1, 2, 3]);
     world.run_until(world.now_ms + 1_000);
     world.await_whole(1);
+}
+
+#[test]
+fn a_write_goes_on_elsewhere_when_its_node_lets_go_of_the_group_while_it_reads() {
+    let plan = Plan {
+        nodes: 4,
+        partitions: 1,
+        ..Plan::CALM
+    };
+    let mut world = World::new(plan, 1);
+    write_all(&mut world, 0);
+    assert!(leads(&world, 0));
+    world.plan.read_ms = u32::MAX.into();
+    let requests = ask_all(&mut world, 0);
+    world.plan = plan;
+    world.become_of(vec![1, 2, 3]);
+    await_all(&mut world, &requests);
 }
