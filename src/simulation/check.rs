@@ -60,6 +60,11 @@ const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
 const MEMBERS_FORGET_BY: [FaultKind; 3] =
     [FaultKind::LyingDisk, FaultKind::OldCopy, FaultKind::Twin];
 
+pub(super) fn members_may_forget(run: &Run) -> bool {
+    let has_struck = |kind| run.nemesis.counts.contains_key(kind);
+    MEMBERS_FORGET_BY.iter().any(has_struck)
+}
+
 fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Violation {
     Violation {
         invariant,
@@ -69,8 +74,9 @@ fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Vio
     }
 }
 
-/// Waits until every node serves, no hint is left and the replicas agree.
-pub(super) fn settle(world: &mut World) -> Result<(), Violation> {
+/// Waits until every node serves, no hint is left and the replicas agree. `may_forget`: members of
+/// strict groups may have forgotten what they agreed to.
+pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violation> {
     let violation = |world: &World, invariant, what| Violation {
         invariant,
         item: None,
@@ -86,7 +92,7 @@ pub(super) fn settle(world: &mut World) -> Result<(), Violation> {
         let what = format!("{} hints were not delivered", world.hints());
         return Err(violation(world, 2, what));
     }
-    let whole = world.make_strict_whole();
+    let whole = world.make_strict_whole(may_forget);
     whole.map_err(|what| violation(world, 0, what))?;
     // Nothing may be forgotten from here on, because that would blur the checks.
     let upkeep = world.settings.upkeep;
@@ -201,7 +207,8 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
     if let Some(violation) = &run.world.violation {
         return Err(violation.clone());
     }
-    settle(&mut run.world).map_err(|violation| name_difference(run, violation))?;
+    let may_forget = members_may_forget(run);
+    settle(&mut run.world, may_forget).map_err(|violation| name_difference(run, violation))?;
     run.give_up();
     if run.plan.expires && run.plan.settings.upkeep != NO_UPKEEP {
         expiry::wait_removed(&mut run.world, &run.items)?;
@@ -269,7 +276,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
 fn check_strict(run: &mut Run) -> Result<(), Violation> {
     let counts = &run.nemesis.counts;
     let struck = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
-    let has_order = !struck(&MEMBERS_FORGET_BY);
+    let has_order = !members_may_forget(run);
     if run.world.strict_set_aside > 0 && has_order && !struck(&[FaultKind::Snapshot]) {
         let what = "a node that had lost nothing set its strict items aside".to_owned();
         return Err(violation(run, 0, None, what));

@@ -50,7 +50,7 @@ impl World {
         self.carry_out(0, effects);
         let places = (0..REGISTERS + ACCOUNTS).map(|it| self.place(TABLE, &[it as u8]));
         self.strict_places = places.collect::<Option<_>>().ok_or("n0 has no ring")?;
-        self.make_strict_whole()
+        self.make_strict_whole(false)
     }
 
     /// Sends a client's request to a node. It need not know the table, like the one that holds the
@@ -205,18 +205,33 @@ impl World {
         Some(format!("n{node} sees {poor:?}{copies}"))
     }
 
-    /// Waits until no member knows of a partition that lacks a copy.
-    pub(super) fn make_strict_whole(&mut self) -> Result<(), String> {
+    /// Waits until no member knows of a partition that lacks a copy. If members `may_forget` what they
+    /// agreed to, and now differ about who they are, that is not promised.
+    pub(super) fn make_strict_whole(&mut self, may_forget: bool) -> Result<(), String> {
         let until_ms = self.now_ms + WHOLE_WITHIN_MS;
         while !self.strict_places.is_empty() {
             let mut members = self.members().into_iter();
             match members.find_map(|node| self.strict_complaint(node)) {
                 None => break,
                 Some(_) if self.now_ms < until_ms => self.run(LOOK_MS),
+                Some(_) if may_forget && self.have_other_members() => break,
                 Some(why) => return Err(format!("the strict table lacks copies: {why}")),
             }
         }
         Ok(())
+    }
+
+    /// Whether two copies of a group know different members at the same entry.
+    fn have_other_members(&self) -> bool {
+        let mut known = BTreeMap::new();
+        self.members().into_iter().any(|node| {
+            let kept = self.nodes[node].disk.store.strict();
+            let groups = kept.expect("memory is readable").groups.into_iter();
+            groups.filter(|it| it.lack.is_none()).any(|it| {
+                let first = known.entry((it.group, it.applied.0));
+                *first.or_insert_with(|| it.members.clone()) != it.members
+            })
+        })
     }
 
     /// Members that have applied the same entries must have the same items, and no audit may have
@@ -300,7 +315,7 @@ mod tests {
             world.nodes[leader].end.as_mut().expect("it ended").silent = false;
             world.condemn(leader);
             assert!(world.run_until(60_000, World::is_settled));
-            assert_eq!(world.make_strict_whole(), Ok(()), "n{remover}");
+            assert_eq!(world.make_strict_whole(false), Ok(()), "n{remover}");
         }
     }
 }

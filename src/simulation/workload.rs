@@ -227,7 +227,8 @@ impl Run {
         }
         self.world.run(2_000);
         self.collect();
-        match super::check::settle(&mut self.world) {
+        let may_forget = super::check::members_may_forget(self);
+        match super::check::settle(&mut self.world, may_forget) {
             Ok(()) => self.nemesis.refilled(),
             Err(violation) => {
                 let violation = super::check::name_difference(self, violation);

@@ -351,7 +351,7 @@ impl Run<'_> {
         self.world.heal();
         self.world.run(2_000);
         self.collect();
-        settle(&mut self.world)?;
+        settle(&mut self.world, false)?;
         for item in 0..self.items.len() {
             self.look_at(item)?;
             if self.is_over() {
