@@ -30,6 +30,8 @@ pub struct Group {
     pub ended: Ended,
     /// See `Saved::adopted`.
     pub adopted: Adoptions,
+    /// See `Commit::number`; 0 if the last one is not known. It is not on the disk.
+    pub last_commit: u64,
 }
 
 /// What an entry does to a group's rows.
@@ -139,9 +141,16 @@ impl Group {
         Deed::Nothing
     }
 
-    /// Whether a commit fits the group, whose log ends at `last`.
-    pub fn check(&self, commit: &Commit, last: Index) -> Result<(), StoreError> {
+    /// Refuses a commit that does not fit the group, whose log ends at `last`. Otherwise the caller
+    /// has to make it, or to read the group anew.
+    pub fn admit(&mut self, commit: &Commit, last: Index) -> Result<(), StoreError> {
         let (group, mut applied) = (commit.group, self.applied.0);
+        if commit.follows && commit.number != self.last_commit + 1 {
+            let group = group.0;
+            return Err(StoreError::Io(format!(
+                "a change of the strict group {group} came after a write that failed; it is tried again"
+            )));
+        }
         let mut last = last;
         let copied = commit.copied.as_ref();
         if let Some((state, keeps)) = copied.and_then(|copied| copied.state.as_ref()) {
@@ -172,6 +181,9 @@ impl Group {
             if entry.index != next || entry.index > last {
                 return Err(unfit(group, "cannot be applied yet", entry.index));
             }
+        }
+        if commit.number != 0 {
+            self.last_commit = commit.number;
         }
         Ok(())
     }

@@ -19,6 +19,7 @@ mod leaves;
 mod older;
 pub mod strict;
 mod strict_agree;
+mod strict_copies;
 pub mod strict_lists;
 mod trees;
 
@@ -27,6 +28,7 @@ use self::hints::*;
 use self::leaves::*;
 use self::older::*;
 use self::strict::*;
+use self::strict_copies::*;
 use self::strict_lists::*;
 use super::Store;
 use super::memory::MemoryStore;
@@ -536,6 +538,7 @@ suite!(
     a_deleted_strict_table_leaves_nothing,
     what_strict_entries_say_is_applied_once,
     the_tail_of_a_strict_log_is_replaced,
+    a_strict_commit_needs_the_one_that_it_follows,
     a_strict_log_is_read_in_parts_and_trimmed,
     strict_groups_forget_requests_by_their_mark,
     a_strict_group_is_copied_in_pages,

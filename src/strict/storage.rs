@@ -8,9 +8,9 @@
 //!
 //! The store gathers the commits that wait and makes one transaction of them.
 //!
-//! A commit that failed is sent again, and after it those that were sent meanwhile. So the store
-//! refuses what would leave a gap in a group's log or among the entries that it applied, and skips
-//! entries that it has applied before.
+//! A commit that failed changed nothing, and the store refuses those that [follow](Commit::follows)
+//! it. It also refuses what would leave a gap in a group's log or among the entries that it applied,
+//! and skips entries that it has applied before.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -233,6 +233,11 @@ pub struct Copied {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit {
     pub group: Partition,
+    /// Its place among the commits of the group in this process; 0 if no other one follows it.
+    pub number: u64,
+    /// Whether it was sent before the commit with the number before was answered. Then it fails
+    /// unless the store knows that that one took effect.
+    pub follows: bool,
     /// What was copied from another member.
     pub copied: Option<Box<Copied>>,
     /// The new vote, if it changed.

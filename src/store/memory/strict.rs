@@ -150,7 +150,7 @@ impl Kin {
     }
 
     fn commit(&mut self, commit: &Commit) -> Result<(), StoreError> {
-        self.group.check(commit, self.last())?;
+        self.group.admit(commit, self.last())?;
         if let Some(copied) = &commit.copied {
             self.copy(copied);
         }
@@ -227,6 +227,7 @@ impl Strict {
                 followed,
                 ended,
                 adopted,
+                last_commit: _,
             } = kin.group.clone();
             let tail = kin.log.iter().filter(|entry| entry.index > applied.0);
             Saved {

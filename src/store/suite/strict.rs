@@ -7,9 +7,7 @@ use crate::protocol::strict::entry::{
     Answer, Change, Command, Entry, Index, Member, Members, Write,
 };
 use crate::protocol::strict::request::{Item, Name, Verdict, Version};
-use crate::protocol::strict::storage::{
-    Commit, Copied, Lack, Mark, Saved, State, StrictReply, StrictRequest, Vote,
-};
+use crate::protocol::strict::storage::{Commit, Mark, Saved, StrictReply, StrictRequest, Vote};
 
 /// By how much versions exceed indices in these tests.
 pub const OFFSET: u64 = 1_000;
@@ -92,6 +90,8 @@ pub fn putting(index: Index, item: &str, value: &str) -> Arc<Entry> {
 pub fn commit(group: u32, append: &[Arc<Entry>], apply: &[Arc<Entry>]) -> Commit {
     Commit {
         group: Partition(group),
+        number: 0,
+        follows: false,
         copied: None,
         vote: None,
         append: append.to_vec(),
@@ -106,7 +106,7 @@ pub fn done(store: &(impl Store + ?Sized), commit: Commit) {
     assert_eq!(reply, Ok(StrictReply::Done));
 }
 
-fn refused(store: &(impl Store + ?Sized), commit: Commit) {
+pub fn refused(store: &(impl Store + ?Sized), commit: Commit) {
     let before = store.strict();
     let reply = strict(store, StrictRequest::Commit(commit));
     assert!(matches!(reply, Err(StoreError::Io(_))), "{reply:?}");
@@ -130,7 +130,7 @@ pub fn look_up(
     })
 }
 
-fn value(store: &(impl Store + ?Sized), group: u32, item: &str) -> Option<Bytes> {
+pub fn value(store: &(impl Store + ?Sized), group: u32, item: &str) -> Option<Bytes> {
     let (item, _) = look_up(store, group, item, None).expect("reads");
     item.map(|item| item.value)
 }
@@ -143,7 +143,7 @@ fn remembers(store: &(impl Store + ?Sized), group: u32, number: u64) -> bool {
     })
 }
 
-fn saved(store: &(impl Store + ?Sized), group: u32) -> Saved {
+pub fn saved(store: &(impl Store + ?Sized), group: u32) -> Saved {
     let kept = store.strict().expect("reads");
     let mut groups = kept.groups.into_iter();
     let found = groups.find(|saved| saved.group == Partition(group));
@@ -338,6 +338,20 @@ pub fn the_tail_of_a_strict_log_is_replaced(store: &impl Subject) {
     assert_eq!(saved(store, 0).applied.0, 5);
 }
 
+pub fn a_strict_commit_needs_the_one_that_it_follows(store: &impl Subject) {
+    found(store, 0..1);
+    let numbered = |number, follows| Commit {
+        number,
+        follows,
+        ..commit(0, &[putting(1, "a", "one")], &[])
+    };
+    for (number, follows) in [(5, false), (0, false), (6, true)] {
+        done(store, numbered(number, follows));
+    }
+    refused(store, numbered(8, true));
+    done(store, numbered(7, true));
+}
+
 pub fn a_strict_log_is_read_in_parts_and_trimmed(store: &impl Subject) {
     found(store, 0..2);
     let long = "x".repeat(1_000);
@@ -402,140 +416,6 @@ pub fn strict_groups_forget_requests_by_their_mark(store: &impl Subject) {
     done(store, commit(0, &again, &again));
     let (_, answer) = look_up(store, 0, "a", Some(name(250))).expect("reads");
     assert_eq!(answer.map(|answer| answer.digest), Some(9));
-}
-
-/// Has a group take over pages of another one, as members copy them, and returns how many there were.
-pub fn copy(store: &(impl Store + ?Sized), from: u32, to: u32) -> usize {
-    let copied = |copied: Copied| {
-        let copied = Some(Box::new(copied));
-        done(
-            store,
-            Commit {
-                copied,
-                ..commit(to, &[], &[])
-            },
-        );
-    };
-    loop {
-        let keys = StrictRequest::Keys {
-            group: Partition(to),
-            limit: 3,
-        };
-        match strict(store, keys) {
-            Ok(StrictReply::Keys(keys)) if keys.is_empty() => break,
-            Ok(StrictReply::Keys(keys)) => copied(Copied {
-                gone: keys,
-                lack: Some(Lack::Everything),
-                ..Copied::default()
-            }),
-            other => panic!("not keys: {other:?}"),
-        }
-    }
-    let (mut mark, mut pages) = (Some(Mark::Items { after: None }), 0);
-    while let Some(from_mark) = mark {
-        let page = StrictRequest::Page {
-            group: Partition(from),
-            from: from_mark,
-            max_bytes: 500,
-        };
-        let Ok(StrictReply::Page(page)) = strict(store, page) else {
-            panic!("not a page");
-        };
-        assert_eq!(page.until, page.state.applied.0);
-        mark = page.next;
-        let (until, followed) = (page.until, page.state.followed.clone());
-        copied(Copied {
-            state: (pages == 0).then_some((page.state, false)),
-            gone: Vec::new(),
-            items: page.items,
-            answers: page.answers,
-            notes: page.notes,
-            followed,
-            lack: mark.is_some().then_some(Lack::Answers { until }),
-        });
-        pages += 1;
-    }
-    pages
-}
-
-pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
-    found(store, 0..2);
-    let joins = StrictRequest::Note {
-        founding: Bytes::from_static(b"founded"),
-        groups: vec![(Partition(2), Members::default())],
-        offset: 0,
-    };
-    assert_eq!(strict(store, joins), Ok(StrictReply::Done));
-    assert_eq!(saved(store, 2).lack, Some(Lack::Everything));
-    let long = "x".repeat(200);
-    let log: Vec<_> = (1..=30)
-        .map(|index| putting(index, &format!("item {}", index % 12), &long))
-        .collect();
-    done(store, commit(0, &log, &log[..29]));
-    // This group has other items, and a log that goes on after a gap.
-    let old = [putting(1, "item 3", "old"), putting(2, "old", "old")];
-    done(store, commit(1, &old, &old[..1]));
-    store.damage_strict(Partition(1), &key("item 3"));
-    for to in [1, 2] {
-        assert!(copy(store, 0, to) > 4);
-        for number in 0..12 {
-            let item = format!("item {number}");
-            let request = Some(name(number + 18));
-            assert_eq!(
-                look_up(store, to, &item, request),
-                look_up(store, 0, &item, request)
-            );
-        }
-        assert_eq!(value(store, to, "old"), None);
-        let copied = saved(store, to);
-        let source = saved(store, 0);
-        assert_eq!((copied.applied, copied.first), (source.applied, 30));
-        assert_eq!((copied.members, copied.lack), (source.members, None));
-        refused(store, commit(to, &[putting(31, "a", "x")], &[]));
-        done(store, commit(to, &log[29..], &log[29..]));
-    }
-    // Who leaves a group keeps its vote, and how far it knew the log.
-    let vote = Vote {
-        term: 3,
-        given_to: None,
-    };
-    let over = Copied {
-        state: Some((
-            State {
-                applied: (40, 9),
-                ..State::default()
-            },
-            false,
-        )),
-        lack: Some(Lack::Everything),
-        ..Copied::default()
-    };
-    let leave = Commit {
-        vote: Some(vote),
-        copied: Some(Box::new(over)),
-        ..commit(1, &[], &[])
-    };
-    done(store, leave);
-    let left = saved(store, 1);
-    assert_eq!((left.vote, left.applied, left.first), (vote, (40, 9), 41));
-    // Who has no items may keep the log alone.
-    let next = [putting(41, "a", "one")];
-    done(store, commit(1, &next, &next));
-    assert_eq!(value(store, 1, "a"), None);
-    let state = StrictRequest::Page {
-        group: Partition(1),
-        from: Mark::State,
-        max_bytes: 1_000,
-    };
-    match strict(store, state) {
-        Ok(StrictReply::Page(page)) => {
-            assert_eq!(
-                (page.state.applied.0, page.items, page.next),
-                (41, vec![], None)
-            );
-        }
-        other => panic!("not a page: {other:?}"),
-    }
 }
 
 pub fn a_damaged_strict_item_is_never_absent(store: &impl Subject) {

@@ -105,6 +105,8 @@ fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
     let again = (applied > apply.1).then(|| entry_of(applied - apply.1, 1));
     Some(Commit {
         group: Partition(*group),
+        number: 0,
+        follows: false,
         copied: None,
         vote: vote.then_some(Vote {
             term: last,

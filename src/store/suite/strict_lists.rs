@@ -1,6 +1,7 @@
 //! Tests of lists of strict items, and of the notes which of them changed.
 
 use super::strict::*;
+use super::strict_copies::copy;
 use super::*;
 use crate::protocol::scan::KeyRange;
 use crate::protocol::strict::entry::{Change, Command, Dropped, Entry, Members};

@@ -7,10 +7,11 @@ use super::super::entry::{Command, Entry, Index, Member, Members, Term};
 use super::super::id::{ItemKey, NodeId, Partition, TableId};
 use super::super::raft::{self, Deed, Raft};
 use super::super::request::Version;
-use super::super::storage::{Commit, Ended, Followings, Lack, Saved, StrictReply, StrictRequest};
+use super::super::storage::{Ended, Followings, Lack, Saved, StrictRequest};
 use super::Reply;
 use super::audit::Comparison;
 use super::claims::Claims;
+use super::commits::Commits;
 use super::copying::Copying;
 use super::deriving::Deriving;
 use super::dropping::Dropping;
@@ -25,10 +26,6 @@ use super::remembered::Remembered;
 use super::shell::{Job, Served, Shell, Work};
 use super::together::Gathering;
 use super::waits::{Ready, Waits};
-
-/// How long a member waits before it sends a failed commit to its store again, in milliseconds: a
-/// full disk does not get room faster, and other members go on meanwhile.
-const RETRY_MS: u64 = 1_000;
 
 /// A group that was used within this time elects a new leader as soon as the old one seems down;
 /// others wait for a request. In milliseconds.
@@ -71,7 +68,7 @@ pub(super) struct Group {
     pub deeds: Vec<Deed>,
     /// What this step has for the store.
     pub work: Option<Box<Work>>,
-    troubles: Troubles,
+    pub commits: Commits,
     /// The last entry that is applied in the store.
     pub stored: (Index, Term),
     /// None if this member has all items of the group.
@@ -92,19 +89,6 @@ pub(super) struct Group {
     pub dropping: Dropping,
     pub deriving: Deriving,
     pub post: Post,
-}
-
-/// What becomes of commits when the store fails.
-#[derive(Debug, Default)]
-struct Troubles {
-    /// The number of the last commit.
-    last: u64,
-    under_way: usize,
-    /// When the store is asked again; none while all is well.
-    retry_ms: Option<u64>,
-    error: String,
-    /// The first commit that failed, and all after it, by their numbers.
-    waiting: BTreeMap<u64, Box<Work>>,
 }
 
 impl Group {
@@ -137,7 +121,7 @@ impl Group {
             deadline_ms: None,
             deeds: Vec::new(),
             work: None,
-            troubles: Troubles::default(),
+            commits: Commits::after(shell.last_job()),
             stored: saved.applied,
             copying: (saved.lack.clone()).map(|lack| Copying::new(lack, saved.applied.0)),
             mending: None,
@@ -387,92 +371,10 @@ impl Group {
         }
     }
 
-    /// Gives the store what this step has for it.
-    pub fn submit(&mut self, shell: &mut Shell) {
-        let Some(mut work) = self.work.take() else {
-            return;
-        };
-        work.commit.trim_before = self.raft.trim_before();
-        self.troubles.last += 1;
-        work.number = self.troubles.last;
-        if self.troubles.retry_ms.is_some() {
-            self.troubles.waiting.insert(work.number, work);
-        } else {
-            self.commit(shell, work);
-        }
-    }
-
-    fn commit(&mut self, shell: &mut Shell, work: Box<Work>) {
-        self.troubles.under_way += 1;
-        let request = StrictRequest::Commit(work.commit.clone());
-        shell.store(request, Job::Commit(self.id, work));
-    }
-
-    /// Why this member cannot write, if no other one can either.
-    pub fn trouble(&self) -> Option<String> {
-        let is_alone = self.raft.members().voters.len() == 1;
-        (is_alone && self.has_trouble()).then(|| self.troubles.error.clone())
-    }
-
-    /// The store carried out a commit, or could not.
-    pub fn on_committed(
-        &mut self,
-        shell: &mut Shell,
-        work: Box<Work>,
-        reply: Result<StrictReply, String>,
-    ) {
-        self.troubles.under_way -= 1;
-        if let Err(error) = &reply
-            && self.troubles.retry_ms.is_none()
-        {
-            shell.report(error);
-            self.troubles.error.clone_from(error);
-            self.troubles.retry_ms = Some(shell.now_ms() + RETRY_MS);
-            self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
-        }
-        if self.troubles.retry_ms.is_some() {
-            // Commits that came after a failed one are sent again as well, in their order.
-            self.troubles.waiting.insert(work.number, work);
-            return self.carry_out(shell);
-        }
-        if let Some(copied) = &work.commit.copied {
-            if let Some((state, _)) = &copied.state {
-                self.stored = state.applied;
-            }
-            let ends = copied.items.iter().filter_map(|(_, item)| item.ends_us);
-            ends.for_each(|ends_us| shell.sweep.note(ends_us));
-        }
-        if let Some(last) = work.commit.apply.last() {
-            self.stored = self.stored.max((last.index, last.term));
-            self.overlay.apply(last.index, shell.last_job());
-            let ends = work.commit.apply.iter().filter_map(|entry| entry.ends_us());
-            ends.for_each(|ends_us| shell.sweep.note(ends_us));
-            self.go_on(shell);
-        }
-        if let Some(number) = work.saved {
-            self.raft.on_saved(shell.now_ms(), number, &mut self.deeds);
-        }
-        if work.commit.copied.is_some() {
-            self.on_copied(shell, work.step);
-        }
-        self.carry_out(shell);
-    }
-
     /// The time has come that the shell's list of deadlines had for this group.
     pub fn on_deadline(&mut self, shell: &mut Shell, due_ms: u64) {
-        let now_ms = shell.now_ms();
         self.deadline_ms = self.deadline_ms.filter(|noted_ms| *noted_ms != due_ms);
-        if self
-            .troubles
-            .retry_ms
-            .is_some_and(|retry_ms| retry_ms <= now_ms)
-            && self.troubles.under_way == 0
-        {
-            self.troubles.retry_ms = None;
-            for work in std::mem::take(&mut self.troubles.waiting).into_values() {
-                self.commit(shell, work);
-            }
-        }
+        self.commit_again(shell);
         self.give_up(shell);
         self.attend_claims(shell);
         self.attend_post(shell);
@@ -484,7 +386,7 @@ impl Group {
     /// Sees to it that the shell calls this group in time. A call too early costs little, so a later
     /// deadline than the one that is noted changes nothing.
     fn note_deadline(&mut self, shell: &mut Shell) {
-        let retry_ms = self.troubles.retry_ms;
+        let retry_ms = self.commits.retry_ms;
         let copying = self.copying.as_ref();
         let copy_ms = copying.and_then(|copying| copying.due_ms());
         let mend_ms = self.mending.as_ref().and_then(|mending| mending.due_ms());
@@ -531,16 +433,6 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// Whether the store fails, and gets its commits again.
-    pub fn has_trouble(&self) -> bool {
-        self.troubles.retry_ms.is_some() || !self.troubles.waiting.is_empty()
-    }
-
-    /// Whether the store has nothing under way for this group.
-    pub fn is_idle(&self) -> bool {
-        self.troubles.under_way == 0 && self.troubles.waiting.is_empty()
-    }
-
     /// The nodes of all members.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.raft.members().all().map(|member| member.node)
@@ -554,34 +446,6 @@ impl Group {
             self.call(shell, |raft, now_ms, deeds| {
                 raft.suspect(now_ms, node, deeds);
             });
-        }
-    }
-}
-
-impl Work {
-    pub fn new(group: Partition) -> Box<Self> {
-        Box::new(Work {
-            commit: Commit {
-                group,
-                copied: None,
-                vote: None,
-                append: Vec::new(),
-                apply: Vec::new(),
-                may_wait: true,
-                trim_before: 0,
-            },
-            saved: None,
-            number: 0,
-            step: 0,
-        })
-    }
-
-    /// Whether these entries follow on those that are there: otherwise they replace some, and need a
-    /// commit of their own.
-    fn takes(&self, append: &[Arc<Entry>]) -> bool {
-        match (self.commit.append.last(), append.first()) {
-            (Some(last), Some(first)) => first.index == last.index + 1,
-            _ => true,
         }
     }
 }

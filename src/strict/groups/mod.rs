@@ -16,6 +16,7 @@
 //! | `waits.rs` | answers that wait for a commit, or for a confirmation |
 //! | `polls.rs` | how one question confirms for many groups that they are still led |
 //! | `group.rs` | one group: carries out what the agreement asks for |
+//! | `commits.rs` | how its commits get to the store, also when that fails |
 //! | `layout.rs` | has groups follow the cluster's layout |
 //! | `absent.rs` | has other nodes keep the log for members that are away |
 //! | `copying.rs` | how a member gets a group's items from another one |
@@ -51,6 +52,7 @@ mod audit;
 mod begin;
 mod claims;
 mod clocks;
+mod commits;
 mod copying;
 mod deriving;
 mod dropping;

@@ -197,8 +197,6 @@ pub(super) struct Work {
     pub commit: Commit,
     /// The number that the agreement gave to what is saved.
     pub saved: Option<u64>,
-    /// Its place among the commits of the group.
-    pub number: u64,
     /// The step of a copy that it is, if it has something copied.
     pub step: u64,
 }

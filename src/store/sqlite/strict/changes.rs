@@ -269,7 +269,7 @@ impl Applied {
         let Some(kin) = groups.logs.groups.get_mut(&group) else {
             return Ok(Err(unknown(group)));
         };
-        if let Err(error) = kin.group.check(commit, kin.last()) {
+        if let Err(error) = kin.group.admit(commit, kin.last()) {
             return Ok(Err(error));
         }
         let is_unsettled = self.apply(&mut kin.group, commit);

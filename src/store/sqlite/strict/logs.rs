@@ -170,6 +170,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
             followed: settled.followed,
             ended: settled.ended,
             adopted: settled.adopted,
+            last_commit: 0,
         });
         logs.groups.insert(group, kin);
     }
@@ -285,6 +286,7 @@ impl Logs {
             followed,
             ended,
             adopted,
+            last_commit: _,
         } = self.groups[&group].group.clone();
         let settled = Settled {
             vote,

@@ -345,6 +345,25 @@ fn a_full_disk_refuses_strict_entries_and_serves_reads() {
 }
 
 #[test]
+fn a_strict_commit_that_was_rolled_back_takes_the_next_one_with_it() {
+    let dir = dir();
+    let store = SqliteStore::open(Options {
+        max_file_bytes: Some(256 * 1024),
+        ..options(dir.path(), 1, 7)
+    })
+    .expect("opens");
+    found(&*store, 0..1);
+    let send = |number, value: &str| {
+        let mut commit = commit(0, &[putting(1, "a", value)], &[]);
+        (commit.number, commit.follows) = (number, number > 1);
+        strict(&*store, StrictRequest::Commit(commit))
+    };
+    assert!(send(1, "small").is_ok());
+    assert_eq!(send(2, &"x".repeat(300 * 1024)), Err(StoreError::Full));
+    assert!(matches!(send(3, "small"), Err(StoreError::Io(_))));
+}
+
+#[test]
 fn a_damaged_row_of_answers_is_given_up_when_its_answers_are_forgotten() {
     let dir = dir();
     let store = open(&dir, 1);

@@ -362,6 +362,36 @@ fn a_node_goes_on_whose_disk_fails_a_commit_and_then_stands_still() {
 }
 
 #[test]
+fn a_node_goes_on_whose_disk_fails_one_of_several_commits_under_way() {
+    let plan = Plan {
+        nodes: 5,
+        copies: 5,
+        partitions: 1,
+        ..Plan::CALM
+    };
+    let mut world = World::new(plan, 1);
+    assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
+    world.run_until(world.now_ms + 1_000);
+    // The commit of a vote fails. Those with the next leader's entries would fit without it.
+    world.nodes[4].store.stalls_after = Some(0);
+    world.crash(0);
+    assert!(is_done(&ask(&mut world, 1, &put("second"), 10_000)));
+    world.run_until(world.now_ms + 1_000);
+    for (is_full, stalls_after) in [(true, Some(1)), (false, None)] {
+        let store = &mut world.nodes[4].store;
+        (store.is_full, store.stalls_after) = (is_full, stalls_after);
+        world.later(1, 4, Happening::Synced);
+        world.run_until(world.now_ms + 10);
+    }
+    assert!(is_done(&ask(&mut world, 1, &put("third"), 5_000)));
+    world.run_until(world.now_ms + 5_000);
+    let groups = world.nodes[4].groups.as_ref().expect("it runs");
+    assert!(groups.groups.values().all(|group| group.is_idle()));
+    let copy = |node: usize| &world.nodes[node].store.groups[&Partition(0)];
+    assert_eq!(copy(4).items, copy(1).items);
+}
+
+#[test]
 fn a_member_that_starts_again_unnoticed_hears_of_groups_that_rest() {
     let mut world = three();
     world.run_until(world.now_ms + 5_000);

@@ -45,6 +45,8 @@ pub struct Store {
     pub groups: BTreeMap<Partition, Copy>,
     /// Changes that are not on disk yet.
     waiting: Vec<(u64, StrictRequest)>,
+    /// The number of each group's last commit that took effect.
+    last_commits: BTreeMap<Partition, u64>,
     /// Whether every commit fails, as on a full disk.
     pub is_full: bool,
     /// How many more changes it answers before it stands still; none if it does not.
@@ -116,6 +118,7 @@ impl Store {
         let written = dice.below(self.waiting.len() as u64 + 1) as usize;
         self.sync(written);
         self.waiting.clear();
+        self.last_commits.clear();
     }
 
     fn change(&mut self, request: StrictRequest) -> Result<(), String> {
@@ -139,10 +142,18 @@ impl Store {
             StrictRequest::Commit(commit) => {
                 let copy = self.groups.get_mut(&commit.group);
                 let copy = copy.ok_or("there is no such group")?;
+                let (number, last) = (commit.number, self.last_commits.entry(commit.group));
+                let last = last.or_default();
+                if commit.follows && number != *last + 1 {
+                    return Err("the commit before this one failed".into());
+                }
                 // All of a commit is done, or nothing.
                 let mut after = copy.clone();
                 after.commit(commit)?;
                 *copy = after;
+                if number != 0 {
+                    *last = number;
+                }
                 Ok(())
             }
             StrictRequest::Clean => Ok(()),
