@@ -19,8 +19,6 @@ use crate::strict::unknown;
 const MAX_ITEMS: u32 = 1_000;
 /// How many bytes of rows are looked through for damage at a time, for the same reason.
 const MAX_BYTES: usize = 4 << 20;
-/// How many rows of answers a page goes through, for the same reason. They have those of all groups.
-const MAX_ROWS_OF_ANSWERS: u32 = 128;
 
 impl Walk<'_> {
     /// The group at present.
@@ -54,7 +52,7 @@ impl Walk<'_> {
                 page.next = next.map(|after| Mark::Answers { after });
                 Ok(())
             }
-            Mark::Answers { after } => self.add_answers(*after, &mut page)?,
+            Mark::Answers { after } => self.add_answers(*after, max_bytes, &mut page)?,
         };
         Ok(match (read, self.state()?) {
             (Err(error), _) | (_, Err(error)) => Err(error),
@@ -98,11 +96,12 @@ impl Walk<'_> {
     fn add_answers(
         &mut self,
         after: u128,
+        max_bytes: usize,
         page: &mut Page,
     ) -> rusqlite::Result<Result<(), StoreError>> {
         let after = i64::try_from(after).unwrap_or(i64::MAX);
         let known = &self.shared.answers;
-        let read = known.page(self.connection, self.partition, after, MAX_ROWS_OF_ANSWERS)?;
+        let read = known.page(self.connection, self.partition, after, max_bytes)?;
         Ok(read.map(|(answers, next)| {
             page.answers = answers;
             let next = next.map(|after| u128::from(after.cast_unsigned()));

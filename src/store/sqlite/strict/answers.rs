@@ -32,6 +32,10 @@ const MAX_TOGETHER: usize = 128;
 /// older.
 const OUTLIVED: i64 = 64;
 
+/// How many bytes of rows a page goes through, which have the answers of all groups: some hundredths of a
+/// second. Each page costs whoever copies it a sync, so it must not be less where rows are short.
+const PAGE_SEES_BYTES: usize = 2 << 20;
+
 /// The answers of one row.
 type Together = Vec<(Partition, Answer)>;
 
@@ -213,31 +217,36 @@ impl Answers {
 type Part = (Vec<Answer>, Option<i64>);
 
 impl Answers {
-    /// Reads the answers of a group in so many rows after this one.
+    /// Reads answers of a group in the rows after this one, until it has about `max_bytes` of them.
     pub fn page(
         &self,
         connection: &Connection,
         group: Partition,
         after: i64,
-        max_rows: u32,
+        max_bytes: usize,
     ) -> rusqlite::Result<Result<Part, StoreError>> {
         let mut select = connection
-            .prepare_cached("SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id LIMIT ?2")?;
-        let mut rows = select.query((after, max_rows))?;
-        let (mut answers, mut count, mut last) = (Vec::new(), 0, after);
+            .prepare_cached("SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id")?;
+        let mut rows = select.query([after])?;
+        let (mut answers, mut seen_bytes, mut taken_bytes) = (Vec::new(), 0, 0);
         while let Some(found) = rows.next()? {
-            last = found.get(0)?;
-            count += 1;
-            let together: Together = match decode(&about(last), found.get_ref(1)?.as_blob()?) {
+            let (row, bytes) = (found.get(0)?, found.get_ref(1)?.as_blob()?);
+            let together: Together = match decode(&about(row), bytes) {
                 Ok(together) => together,
-                Err(damage) => return Ok(Err(damaged(last, &damage))),
+                Err(damage) => return Ok(Err(damaged(row, &damage))),
             };
+            let (before, each_bytes) = (answers.len(), bytes.len() / together.len().max(1));
             let known = self.read();
             let of_group = together.into_iter().filter(|(of, _)| *of == group);
             let remembered = of_group.filter(|(_, answer)| known.remembers(group, answer));
             answers.extend(remembered.map(|(_, answer)| answer));
+            seen_bytes += bytes.len();
+            taken_bytes += (answers.len() - before) * each_bytes;
+            if seen_bytes >= PAGE_SEES_BYTES || taken_bytes > max_bytes {
+                return Ok(Ok((answers, Some(row))));
+            }
         }
-        Ok(Ok((answers, (count == max_rows).then_some(last))))
+        Ok(Ok((answers, None)))
     }
 }
 

@@ -393,6 +393,40 @@ fn a_damaged_row_of_answers_is_given_up_when_its_answers_are_forgotten() {
 }
 
 #[test]
+fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
+    let dir = dir();
+    let store = open(&dir, 1);
+    found(&*store, 0..2);
+    // Requests that come one at a time leave a row each.
+    for (group, count) in [(0, 20), (1, 300)] {
+        for index in 1..=count {
+            let log = [wrote(index, "a", Change::Delete)];
+            done(&*store, commit(group, &log, &log));
+        }
+    }
+    let pages = |group, max_bytes| {
+        let (mut next, mut sizes) = (Some(Mark::Answers { after: 0 }), Vec::new());
+        while let Some(from) = next {
+            let page = StrictRequest::Page {
+                group: Partition(group),
+                from,
+                max_bytes,
+            };
+            let Ok(StrictReply::Page(page)) = strict(&*store, page) else {
+                panic!("not a page");
+            };
+            sizes.push(page.answers.len());
+            next = page.next;
+        }
+        sizes
+    };
+    assert_eq!(pages(0, 4_000), [20], "other groups' rows add no pages");
+    let sizes = pages(1, 1_000);
+    assert_eq!(sizes.iter().sum::<usize>(), 300);
+    assert!(sizes.iter().all(|size| *size < 50), "{sizes:?}");
+}
+
+#[test]
 fn a_deleted_strict_table_leaves_no_rows() {
     let dir = dir();
     let store = open(&dir, 1);
