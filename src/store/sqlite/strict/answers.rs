@@ -6,13 +6,14 @@
 //! memory.
 //!
 //! Promises: what a reader finds belongs to the state of the items that it saw before it looked
-//! here, or to a later one; each answer takes some 30 bytes of memory and 50 on the disk; with every row
-//! that is written two older ones are looked through, if groups have forgotten something since they last
-//! were, and forgotten answers go, so that there are at most twice as many as are remembered. While a row
-//! is damaged, nobody is told that a request was never answered.
+//! here, or to a later one; each answer takes some 30 bytes of memory and 50 on the disk, and each row
+//! 50 of memory; with every row that is written two older ones are looked through, if groups have
+//! forgotten something since they last were, and forgotten answers go, so that there are at most twice as
+//! many as are remembered. While a row is damaged, nobody is told that a request was never answered.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
+use std::ops::Bound;
 use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 use foldhash::quality::RandomState;
@@ -31,10 +32,19 @@ const MAX_TOGETHER: usize = 128;
 /// How many rows later all answers must be forgotten until a damaged row is given up: its own are
 /// older.
 const OUTLIVED: i64 = 64;
-
-/// How many bytes of rows a page goes through, which have the answers of all groups: some hundredths of a
+/// How many bytes of rows a page reads, which have answers of other groups, too: some hundredths of a
 /// second. Each page costs whoever copies it a sync, so it must not be less where rows are short.
-const PAGE_SEES_BYTES: usize = 2 << 20;
+const PAGE_READS_BYTES: usize = 2 << 20;
+/// Among how many rows a page looks for those of its group. The writer waits meanwhile, for a fraction
+/// of a millisecond.
+const PAGE_SPANS_ROWS: usize = 32_768;
+
+/// Groups of which a row may have answers. Each has a bit, which it shares with others.
+type GroupBits = u128;
+
+fn bit(group: Partition) -> GroupBits {
+    1 << (group.0 % GroupBits::BITS)
+}
 
 /// The answers of one row.
 type Together = Vec<(Partition, Answer)>;
@@ -50,6 +60,8 @@ struct Places {
     rows: HashMap<u64, i64>,
     /// Other rows of answers with the same hash: mostly older answers to the same request.
     more: BTreeMap<u64, Vec<i64>>,
+    /// The groups of each row, so that a copy of one group does not read the rows of all.
+    groups: BTreeMap<i64, GroupBits>,
     /// The rows that cannot be read.
     damaged: BTreeMap<i64, StoreError>,
 }
@@ -96,6 +108,34 @@ impl Places {
         }
     }
 
+    /// Notes a row's groups. Its number may have been that of a row which was rolled back.
+    fn add_row(&mut self, row: i64, together: &[(Partition, Answer)]) {
+        let bits = together.iter().fold(0, |all, (group, _)| all | bit(*group));
+        *self.groups.entry(row).or_default() |= bits;
+    }
+
+    fn remove_row(&mut self, row: i64) {
+        self.groups.remove(&row);
+        self.damaged.remove(&row);
+    }
+
+    /// The next rows that may have answers of a group, and the row after which there may be more.
+    fn rows_of(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
+        let later = self
+            .groups
+            .range((Bound::Excluded(after), Bound::Unbounded));
+        let mut rows = Vec::new();
+        for (count, (row, bits)) in (1..).zip(later) {
+            if bits & bit(group) != 0 {
+                rows.push(*row);
+            }
+            if count == PAGE_SPANS_ROWS {
+                return (rows, Some(*row));
+            }
+        }
+        (rows, None)
+    }
+
     fn remembers(&self, group: Partition, answer: &Answer) -> bool {
         let since_us = self.since_us.get(&group);
         since_us.is_none_or(|since_us| answer.sent_us >= *since_us)
@@ -128,9 +168,11 @@ impl Answers {
                     let damage = damaged(row, &damage);
                     tracing::error!(%damage, "strict tables cannot tell all repeated requests");
                     places.damaged.insert(row, damage);
+                    places.groups.insert(row, GroupBits::MAX);
                     continue;
                 }
             };
+            places.add_row(row, &together);
             for (group, answer) in together {
                 places.add(self.hash(group, answer.name), row);
             }
@@ -150,6 +192,7 @@ impl Answers {
     pub fn let_go_of_damaged(&self, connection: &Connection) -> rusqlite::Result<()> {
         let damaged = std::mem::take(&mut self.write().damaged);
         for row in damaged.into_keys() {
+            self.write().remove_row(row);
             connection.execute("DELETE FROM answers WHERE id = ?1", [row])?;
         }
         Ok(())
@@ -225,12 +268,15 @@ impl Answers {
         after: i64,
         max_bytes: usize,
     ) -> rusqlite::Result<Result<Part, StoreError>> {
-        let mut select = connection
-            .prepare_cached("SELECT id, answers FROM answers WHERE id > ?1 ORDER BY id")?;
-        let mut rows = select.query([after])?;
+        let _snapshot = connection.unchecked_transaction()?;
+        let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
+        let (rows, next) = self.read().rows_of(group, after);
         let (mut answers, mut seen_bytes, mut taken_bytes) = (Vec::new(), 0, 0);
-        while let Some(found) = rows.next()? {
-            let (row, bytes) = (found.get(0)?, found.get_ref(1)?.as_blob()?);
+        for row in rows {
+            // A row that is not there is newer than the page has to be, or forgotten.
+            let mut found = select.query([row])?;
+            let Some(found) = found.next()? else { continue };
+            let bytes = found.get_ref(0)?.as_blob()?;
             let together: Together = match decode(&about(row), bytes) {
                 Ok(together) => together,
                 Err(damage) => return Ok(Err(damaged(row, &damage))),
@@ -242,11 +288,11 @@ impl Answers {
             answers.extend(remembered.map(|(_, answer)| answer));
             seen_bytes += bytes.len();
             taken_bytes += (answers.len() - before) * each_bytes;
-            if seen_bytes >= PAGE_SEES_BYTES || taken_bytes > max_bytes {
+            if seen_bytes >= PAGE_READS_BYTES || taken_bytes > max_bytes {
                 return Ok(Ok((answers, Some(row))));
             }
         }
-        Ok(Ok((answers, None)))
+        Ok(Ok((answers, next)))
     }
 }
 
@@ -295,6 +341,7 @@ impl AnswerWriter {
             self.next_row += 1;
             // Readers must know the row when the commit shows it to them.
             let mut known = places.write();
+            known.add_row(row, together);
             for (group, answer) in together {
                 known.add(places.hash(*group, answer.name), row);
             }
@@ -359,8 +406,32 @@ impl Round {
         let mut delete = connection.prepare_cached("DELETE FROM answers WHERE id = ?1")?;
         for row in outlived.into_iter().chain([row]) {
             delete.execute([row])?;
-            known.damaged.remove(&row);
+            known.remove_row(row);
         }
         Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pages_find_each_row_of_their_group_once_and_no_other() {
+        let count = 3 * PAGE_SPANS_ROWS as i64 - 1;
+        let rows = (1..=count).map(|row| (row, bit(Partition(row as u32 % 4))));
+        let places = Places {
+            groups: rows.collect(),
+            ..Places::default()
+        };
+        let (mut found, mut next, mut pages) = (Vec::new(), Some(0), 0);
+        while let Some(after) = next {
+            let rows;
+            (rows, next) = places.rows_of(Partition(0), after);
+            found.extend(rows);
+            pages += 1;
+        }
+        assert!(found.into_iter().eq((4..=count).step_by(4)));
+        assert_eq!(pages, 3);
     }
 }

@@ -404,7 +404,7 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
             done(&*store, commit(group, &log, &log));
         }
     }
-    let pages = |group, max_bytes| {
+    let pages = |store: &SqliteStore, group, max_bytes| {
         let (mut next, mut sizes) = (Some(Mark::Answers { after: 0 }), Vec::new());
         while let Some(from) = next {
             let page = StrictRequest::Page {
@@ -412,7 +412,7 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
                 from,
                 max_bytes,
             };
-            let Ok(StrictReply::Page(page)) = strict(&*store, page) else {
+            let Ok(StrictReply::Page(page)) = strict(store, page) else {
                 panic!("not a page");
             };
             sizes.push(page.answers.len());
@@ -420,10 +420,16 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
         }
         sizes
     };
-    assert_eq!(pages(0, 4_000), [20], "other groups' rows add no pages");
-    let sizes = pages(1, 1_000);
+    let sizes = pages(&store, 1, 1_000);
     assert_eq!(sizes.iter().sum::<usize>(), 300);
     assert!(sizes.iter().all(|size| *size < 50), "{sizes:?}");
+    store.close();
+    let store = open(&dir, 1);
+    assert_eq!(pages(&store, 1, 1_000), sizes);
+    // The rows of other groups are not read, or their damage would show.
+    let spoil = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id > 20";
+    assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(300));
+    assert_eq!(pages(&store, 0, 4_000), [20]);
 }
 
 #[test]
