@@ -111,7 +111,7 @@ impl Group {
             leads: false,
             forgotten_us: saved.forgotten_us,
             forgetting_us: saved.forgotten_us,
-            remembered: Remembered::default(),
+            remembered: Remembered::since(saved.forgotten_us),
             used_ms: shell.now_ms(),
             vain_ms: None,
             voucher: None,

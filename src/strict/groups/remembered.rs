@@ -3,18 +3,23 @@
 //! Answers are kept for ten minutes. Many operations with long answers would fill the disk in that
 //! time, so a node that has too many sees to it that its groups forget the oldest ones. A request
 //! whose answer may be gone is refused from then on instead of being carried out again.
+//!
+//! A group that is written to forgets with its writes. For any other one its leader sees to it, or its
+//! last answers would stay for ever, and go with each copy.
 
 use std::collections::BTreeMap;
 
 use super::super::entry::Answer;
+use super::super::judge::REMEMBERED_US;
 use super::super::request::Verdict;
 use super::group::Group;
+use super::serving::FORGET_EVERY_US;
 use super::shell::Shell;
 use super::{Call, Groups};
 
 /// How many bytes of answers a node keeps. Its store deletes forgotten ones little by little, and
 /// may have twice as much: 1 GiB. What was there when the node started is not counted; it is
-/// forgotten within eleven minutes.
+/// forgotten within twelve minutes where a group has a leader.
 pub(super) const MAX_BYTES: usize = 512 << 20;
 /// What an answer takes beside its value, in bytes.
 const OVERHEAD_BYTES: usize = 96;
@@ -24,6 +29,8 @@ const PART_US: u64 = 5_000_000;
 /// Answers to younger requests are kept whatever their size, in microseconds: a request that was
 /// sent just now must not seem old to a leader whose clock is ahead.
 const YOUNG_US: u64 = 10_000_000;
+/// A write leaves its group no answers that are older than this, in microseconds.
+const OLDEST_US: u64 = REMEMBERED_US + 2 * FORGET_EVERY_US;
 /// How often a node looks, in milliseconds.
 const LOOK_EVERY_MS: u64 = 1_000;
 
@@ -35,6 +42,26 @@ pub(super) struct Remembered {
 }
 
 impl Remembered {
+    /// For a member that starts. It does not know which answers its store has, but how young they can
+    /// be: a later write would have had the group forget more.
+    pub fn since(forgotten_us: u64) -> Self {
+        let youngest_us = forgotten_us.checked_add(OLDEST_US);
+        let youngest_us = youngest_us.filter(|_| forgotten_us != 0);
+        Remembered {
+            parts: youngest_us.iter().map(|us| (us / PART_US, 0)).collect(),
+            bytes: 0,
+        }
+    }
+
+    /// Before which time answers should go, if some have stayed longer than a write would let them.
+    /// That is no later than the answers are, so a clock that is far ahead spoils no later requests.
+    fn overdue(&self, time_us: u64) -> Option<u64> {
+        let older = |age_us| self.parts.range(..time_us.saturating_sub(age_us) / PART_US);
+        older(OLDEST_US).next()?;
+        let (last, _) = older(REMEMBERED_US + FORGET_EVERY_US).next_back()?;
+        Some((last + 1) * PART_US)
+    }
+
     /// The group remembers one more answer.
     pub fn add(&mut self, answer: &Answer) {
         let value = match &answer.verdict {
@@ -56,13 +83,18 @@ impl Remembered {
 }
 
 impl Groups {
-    /// Sees to it that the oldest answers go, if there are too many.
+    /// Sees to it that the oldest answers go, if they are overdue or there are too many.
     pub(super) fn bound_answers(&mut self) {
         let now_ms = self.shell.now_ms();
         if now_ms < self.look_at_answers_ms {
             return;
         }
         self.look_at_answers_ms = now_ms + LOOK_EVERY_MS;
+        for group in self.groups.values_mut().filter(|group| group.leads) {
+            if let Some(before_us) = group.remembered.overdue(self.shell.time_us) {
+                group.forget_before(&mut self.shell, before_us);
+            }
+        }
         let of_groups = self.groups.values().map(|group| group.remembered.bytes);
         let mut bytes: usize = of_groups.sum();
         if bytes <= self.max_answer_bytes {

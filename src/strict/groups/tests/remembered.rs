@@ -1,7 +1,8 @@
 //! Answers that are remembered have a bound.
 
-use super::super::super::request::{Name, Refusal, Response};
+use super::super::super::request::{Ask, Name, Refusal, Response};
 use super::outages::{ask, ask_named, is_done, put, three};
+use super::world::World;
 
 #[test]
 fn the_oldest_answers_go_when_a_node_has_too_many() {
@@ -33,5 +34,30 @@ fn the_oldest_answers_go_when_a_node_has_too_many() {
     let copies = world.nodes.iter().map(|node| &node.store.groups);
     for copy in copies.flat_map(|groups| groups.values()) {
         assert!(copy.answers.len() < 5, "{} are left", copy.answers.len());
+    }
+}
+
+#[test]
+fn a_group_that_nobody_writes_to_forgets_its_answers_and_rests_again() {
+    const MINUTE_MS: u64 = 60_000;
+    let answers = |world: &World| -> Vec<usize> {
+        let copies = world.nodes.iter().flat_map(|it| it.store.groups.values());
+        copies.map(|copy| copy.answers.len()).collect()
+    };
+    for starts_again in [false, true] {
+        let mut world = three();
+        world.run_until(world.now_ms + 10 * MINUTE_MS);
+        if starts_again {
+            (0..3).for_each(|node| world.crash(node));
+            (0..3).for_each(|node| world.start(node));
+            ask(&mut world, 0, &Ask::Get, 10_000);
+        }
+        world.run_until(world.now_ms + MINUTE_MS / 2);
+        assert_eq!(answers(&world), [1; 3]);
+        world.run_until(world.now_ms + 3 * MINUTE_MS);
+        assert_eq!(answers(&world), [0; 3]);
+        let messages = world.messages;
+        world.run_until(world.now_ms + 15 * MINUTE_MS);
+        assert_eq!(world.messages, messages);
     }
 }
