@@ -19,7 +19,7 @@ use super::{Call, Groups};
 
 /// How many bytes of answers a node keeps. Its store deletes forgotten ones little by little, and
 /// may have twice as much: 1 GiB. What was there when the node started is not counted; it is
-/// forgotten within twelve minutes where a group has a leader.
+/// forgotten when it is overdue and its group has a leader.
 pub(super) const MAX_BYTES: usize = 512 << 20;
 /// What an answer takes beside its value, in bytes.
 const OVERHEAD_BYTES: usize = 96;
@@ -54,7 +54,8 @@ impl Remembered {
     }
 
     /// Before which time answers should go, if some have stayed longer than a write would let them.
-    /// That is no later than the answers are, so a clock that is far ahead spoils no later requests.
+    /// That is no later than the answers may be, see [`Self::since`], however far ahead the clock is:
+    /// requests that were first sent before it are refused.
     fn overdue(&self, time_us: u64) -> Option<u64> {
         let older = |age_us| self.parts.range(..time_us.saturating_sub(age_us) / PART_US);
         older(OLDEST_US).next()?;
@@ -138,6 +139,24 @@ impl Group {
         if self.leads && before_us > self.forgetting_us {
             self.forget(shell.now_ms(), before_us);
             self.carry_out(shell);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_clock_that_is_far_ahead_has_no_more_forgotten_than_there_may_be() {
+        let forgotten_us = 1_000 * PART_US;
+        let youngest_us = forgotten_us + OLDEST_US;
+        let remembered = Remembered::since(forgotten_us);
+        assert_eq!(remembered.overdue(youngest_us + REMEMBERED_US), None);
+        assert_eq!(remembered.overdue(u64::MAX), Some(youngest_us + PART_US));
+        // A group that was never written to, and one that the member has left.
+        for forgotten_us in [0, u64::MAX] {
+            assert_eq!(Remembered::since(forgotten_us).overdue(u64::MAX), None);
         }
     }
 }

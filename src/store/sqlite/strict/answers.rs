@@ -32,11 +32,10 @@ const MAX_TOGETHER: usize = 128;
 /// How many rows later all answers must be forgotten until a damaged row is given up: its own are
 /// older.
 const OUTLIVED: i64 = 64;
-/// How many bytes of rows a page reads, which have answers of other groups, too: some hundredths of a
-/// second. Each page costs whoever copies it a sync, so it must not be less where rows are short.
+/// How many bytes of rows a page reads, which have answers of other groups, too. Its snapshot holds
+/// back checkpoints; but each page costs whoever copies it a sync, so short rows must not make it short.
 const PAGE_READS_BYTES: usize = 2 << 20;
-/// Among how many rows a page looks for those of its group. The writer waits meanwhile, for a fraction
-/// of a millisecond.
+/// Among how many rows a page looks for those of its group. The writer waits meanwhile.
 const PAGE_SPANS_ROWS: usize = 32_768;
 
 /// Groups of which a row may have answers. Each has a bit, which it shares with others.
