@@ -1,6 +1,6 @@
 //! What clients notice of a node's background work.
 //!
-//! Run with `cargo bench --bench background`, and `-- --help` for the flags. Three
+//! Run with `cargo bench --features bench --bench background`, and `-- --help` for the flags. Three
 //! real nodes carry an open loop of gets and puts at half of what they can do
 //! (`kinfold bench` sends it to two of them). Then something befalls the third, or all, and
 //! the same load is measured while they work on that: trees derived from the rows, hints

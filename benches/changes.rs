@@ -1,6 +1,6 @@
 //! What it costs to keep which items changed, and to follow them.
 //!
-//! Run with `cargo bench --bench changes`. Three real nodes, values of 900 bytes. First puts to a
+//! Run with `cargo bench --features bench --bench changes`. Three real nodes, values of 900 bytes. First puts to a
 //! table that keeps its changes and to one that does not, in turns, over the same connections: the
 //! processor time of all nodes for each put, and the median of the rounds' ratios. Then a reader
 //! that begins with the oldest change catches up. Last, many readers wait at one node while nothing

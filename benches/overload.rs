@@ -1,6 +1,6 @@
 //! What three nodes do with more than they can carry.
 //!
-//! Run with `cargo bench --bench overload`, and `-- --help` for the flags. First
+//! Run with `cargo bench --features bench --bench overload`, and `-- --help` for the flags. First
 //! the best that a closed loop gets is measured. Then requests come in an open
 //! loop, at multiples of that: they come when they are due, whatever became of
 //! those before, as clients do that do not know of each other. Each gives up

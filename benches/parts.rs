@@ -5,7 +5,7 @@
 //! sparing of, and others on the machine do not add to it. (Waiting for a disk is
 //! not in it.)
 //!
-//! `cargo bench --bench parts` measures all of them in some minutes, and with a
+//! `cargo bench --features bench --bench parts` measures all of them in some minutes, and with a
 //! name (`-- sync`) those whose name has it in it; criterion says by how much each
 //! differs from the run before. The same scenes are counted in instructions by
 //! `instructions`, which is what CI looks at: seconds of another machine say nothing.

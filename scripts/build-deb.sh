@@ -30,7 +30,7 @@ done
 cd "$(dirname "$0")/.."
 output=${output:-$PWD/target/debian}
 if [[ ! $binary ]]; then
-    cargo build --release --locked
+    cargo build --release --locked --features jemalloc
     binary=${CARGO_TARGET_DIR:-target}/release/kinfold
 fi
 

@@ -119,7 +119,8 @@ compile() {
         tools "ziglang==$ziglang" "cargo-zigbuild==$zigbuild"
         command=zigbuild suffix=.$glibc
     fi
-    RUSTC=$compiler cargo "$command" --locked --profile dist --bin kinfold --target "$target$suffix" >&2
+    RUSTC=$compiler cargo "$command" --locked --profile dist --features jemalloc --bin kinfold \
+        --target "$target$suffix" >&2
     program=${CARGO_TARGET_DIR:-target}/$target/dist/kinfold
 }
 

@@ -2,7 +2,7 @@
 // What the DynamoDB API costs beside kinfold's own, on three nodes: open, and with signatures beside keys. Then
 // `kinfold dynamodb` beside emulators, all of them one process and in memory.
 //
-//   cargo build --release
+//   cargo build --release --features jemalloc
 //   scripts/compare-dynamodb.mjs target/release/kinfold "dynalite --host 127.0.0.1 --port" "moto_server --port"
 //
 // Each emulator is a command that takes its port last. Items have some 900 bytes in ten attributes; 32 requests

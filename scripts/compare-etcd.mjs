@@ -2,7 +2,7 @@
 // Runs a strict table of kinfold and etcd side by side: three members each, on the same disk, with
 // the same client. Prints the processor time of all members for a put and for a linearizable get.
 //
-//   cargo build --release && scripts/compare-etcd.mjs target/release/kinfold "$(command -v etcd)"
+//   cargo build --release --features jemalloc && scripts/compare-etcd.mjs target/release/kinfold "$(command -v etcd)"
 //
 // 32 requests are under way at a time, each at the node that leads its item: over a connection each
 // for kinfold, and as gRPC streams of one connection for etcd, as its clients do. Values have 900

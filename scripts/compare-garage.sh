@@ -7,7 +7,7 @@
 #   scripts/compare-garage.sh --fsync                Garage syncs, too
 #   scripts/compare-garage.sh --json figures.json    all figures, for scripts
 #   scripts/compare-garage.sh --build-only           builds both and stops
-#   cargo bench --bench garage -- --help             all flags, when it is built
+#   cargo bench --features bench --bench garage -- --help             all flags, when it is built
 #
 # Builds Garage from its crates the first time, with its K2V, LMDB and SQLite, in
 # release mode, which takes some 20 minutes of one core and 1 GB of disk, and keeps
@@ -70,7 +70,7 @@ fi
 
 cd "$root"
 if [[ $build_only = 1 ]]; then
-    cargo build --release --bin kinfold
-    exec cargo bench --bench garage --no-run
+    cargo build --release --features jemalloc --bin kinfold
+    exec cargo bench --features bench --bench garage --no-run
 fi
-COMPARE_GARAGE=$garage exec cargo bench --quiet --bench garage -- "$@"
+COMPARE_GARAGE=$garage exec cargo bench --quiet --features bench --bench garage -- "$@"

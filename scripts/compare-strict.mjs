@@ -1,7 +1,7 @@
 #!/usr/bin/env node
 // What transactions and indexes cost beside a put and a list, on three nodes.
 //
-//   cargo build --release && scripts/compare-strict.mjs target/release/kinfold
+//   cargo build --release --features jemalloc && scripts/compare-strict.mjs target/release/kinfold
 //
 // Values have 900 bytes; 32 requests are under way at a time, each at the node that leads its first item. Each
 // put in the table with an index moves its entry. Meanwhile one more client measures how far that is behind.

@@ -1,10 +1,9 @@
 //! The binary: arguments in, exit code out.
 
-use std::ffi::c_char;
 use std::process::ExitCode;
 
 /// See Cargo.toml for why.
-#[cfg(not(target_env = "msvc"))]
+#[cfg(all(feature = "jemalloc", not(target_env = "msvc")))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -20,10 +19,10 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 /// whole.
 ///
 /// jemalloc looks for this symbol. What the environment says in `MALLOC_CONF` goes before.
-#[cfg(not(target_env = "msvc"))]
+#[cfg(all(feature = "jemalloc", not(target_env = "msvc")))]
 #[allow(unsafe_code)]
 #[unsafe(export_name = "malloc_conf")]
-pub static MALLOC_CONF: Option<&'static c_char> = {
+pub static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
     let text = c"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000,thp:always";
     // SAFETY: the text ends in a zero and lives for ever, which is all that jemalloc wants.
     Some(unsafe { &*text.as_ptr() })

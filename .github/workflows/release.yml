@@ -1,4 +1,4 @@
-# Publishes a release when its tag is pushed, like v0.3.0. docs/releasing.md has what must be set up
+# Publishes a release when its tag is pushed, like v0.4.0. docs/releasing.md has what must be set up
 # before the first one.
 name: release
 

@@ -1,7 +1,7 @@
 //! kinfold beside Garage K2V: the same requests to both, turn by turn, in one run.
 //!
 //! Run with `scripts/compare-garage.sh`, which builds Garage, or with
-//! `cargo bench --bench garage -- --garage FILE`; `-- --help` lists the flags. Without
+//! `cargo bench --features bench --bench garage -- --garage FILE`; `-- --help` lists the flags. Without
 //! `--garage`, kinfold is measured beside the floor alone.
 //! Promises: three real nodes of each on loopback, three copies, quorums of two
 //! for reads and writes; the same client, connections, keys and values for both;

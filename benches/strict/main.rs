@@ -1,4 +1,4 @@
-//! What strict tables cost, on three real nodes. Run with `cargo bench --bench strict`.
+//! What strict tables cost, on three real nodes. Run with `cargo bench --features bench --bench strict`.
 //!
 //! | file | what it measures |
 //! | --- | --- |

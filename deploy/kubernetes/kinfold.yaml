@@ -96,7 +96,7 @@ spec:
       containers:
         - name: kinfold
           # Where you have pushed the image, or load it into each machine.
-          image: kinfold:0.3.0
+          image: kinfold:0.4.0
           env:
             - name: KINFOLD_CONFIG
               value: /etc/kinfold/kinfold.toml

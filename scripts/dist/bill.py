@@ -32,7 +32,7 @@ TARGETS = ("x86_64-unknown-linux-gnu", "aarch64-unknown-linux-gnu")
 
 def metadata() -> dict[str, Any]:
     """What cargo says of the workspace and all that it depends on."""
-    command = ["cargo", "metadata", "--locked", "--format-version", "1"]
+    command = ["cargo", "metadata", "--locked", "--features", "jemalloc", "--format-version", "1"]
     for target in TARGETS:
         command += ["--filter-platform", target]
     told = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE).stdout
@@ -44,7 +44,7 @@ def built_in() -> set[tuple[str, str]]:
     """The crates that the program is made of, by name and version: not what only tests need, nor what
     is there with features that only tests switch on."""
     command = ["cargo", "tree", "--locked", "--package", PROGRAM, "--edges", "normal,build"]
-    command += ["--prefix", "none", "--format", "{p}"]
+    command += ["--features", "jemalloc", "--prefix", "none", "--format", "{p}"]
     for target in TARGETS:
         command += ["--target", target]
     told = subprocess.run(command, cwd=ROOT, check=True, stdout=subprocess.PIPE, text=True).stdout

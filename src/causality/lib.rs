@@ -26,7 +26,6 @@ pub mod restored;
 #[cfg(test)]
 mod rows;
 pub mod sabotage;
-#[cfg(any(test, feature = "samples"))]
 pub mod samples;
 pub mod siblings;
 pub mod sorted;

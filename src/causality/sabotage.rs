@@ -1,12 +1,13 @@
-//! Deliberately broken variants of the protocol, which show that tests notice such faults.
+//! Planted bugs: deliberately broken variants of the protocol, which tests must detect.
 //!
-//! Promises: without the feature `sabotage`, which only tests switch on, every variant is a
-//! constant `false`, and none of this is compiled in; with it, one variant at a time is on, for the
-//! thread that asked for it, or for a whole process whose `KINFOLD_BROKEN` names it. To add a variant,
-//! add a line here, and `broken(Variant::It)` where the code is to do the wrong thing.
+//! Only builds with debug assertions contain them; in a release build [`broken`] is a constant
+//! `false`. One variant at a time is enabled, for one thread by [`with`] or for a whole process by
+//! the variable `KINFOLD_BROKEN`. To add one, add a line to [`Variant`], and test
+//! `broken(Variant::It)` where the code is to misbehave.
 
-/// Whether this build has the variants.
-pub const ARE_BUILT_IN: bool = cfg!(any(test, feature = "sabotage"));
+/// Whether this build contains the planted bugs. This is no Cargo feature, because a feature that
+/// only tests enable makes `cargo test` rebuild every crate that `cargo run` has built.
+pub const ARE_BUILT_IN: bool = cfg!(debug_assertions);
 
 /// The possible faults. Each comment says what the code then does wrong.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -221,38 +222,39 @@ pub enum Variant {
     WishStaysBehind,
 }
 
-/// Whether the variant is on.
-#[cfg(not(any(test, feature = "sabotage")))]
+/// Returns whether the variant is enabled.
 #[inline(always)]
-pub const fn broken(_: Variant) -> bool {
-    false
+pub fn broken(variant: Variant) -> bool {
+    ARE_BUILT_IN && is_enabled(variant)
 }
 
-/// Whether the variant is on.
-#[cfg(any(test, feature = "sabotage"))]
-pub fn broken(variant: Variant) -> bool {
+fn is_enabled(variant: Variant) -> bool {
     static NAMED: std::sync::LazyLock<Option<String>> =
         std::sync::LazyLock::new(|| std::env::var("KINFOLD_BROKEN").ok());
     let is_named = |name: &String| *name == format!("{variant:?}");
     ON.get() == Some(variant) || NAMED.as_ref().is_some_and(is_named)
 }
 
-#[cfg(any(test, feature = "sabotage"))]
 thread_local! {
     static ON: std::cell::Cell<Option<Variant>> = const { std::cell::Cell::new(None) };
 }
 
-/// Switches every variant off, after a test that panicked.
-#[cfg(any(test, feature = "sabotage"))]
+/// Disables this thread's variant, after a test that panicked.
 pub fn clear() {
     ON.set(None);
 }
 
-/// Calls `something` with a variant on.
-#[cfg(any(test, feature = "sabotage"))]
-pub fn with<T>(variant: Variant, something: impl FnOnce() -> T) -> T {
+/// Calls `run` with a variant enabled on this thread.
+///
+/// # Panics
+/// In a release build, which has no planted bugs.
+pub fn with<T>(variant: Variant, run: impl FnOnce() -> T) -> T {
     let before = ON.replace(Some(variant));
-    let result = something();
+    assert!(
+        broken(variant),
+        "planted bugs need debug assertions; run this test without --release"
+    );
+    let result = run();
     ON.set(before);
     result
 }

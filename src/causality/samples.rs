@@ -1,7 +1,6 @@
-//! Samples for the tests of crates that store rows.
+//! Samples for the tests of crates that store rows. No server code uses them.
 
 use bytes::Bytes;
-use proptest::prelude::*;
 
 use crate::context::Context;
 use crate::dot::{Actor, Dot, Epoch};
@@ -38,30 +37,39 @@ pub fn foreign_set(counter: u64, value: &'static str) -> SiblingSet {
     SiblingSet::delta(&Context::new(), dot, version)
 }
 
-/// Rows as they occur: a few writes, some that had seen others, some from other nodes.
-pub fn rows() -> impl Strategy<Value = Row> {
-    let step = (any::<bool>(), any::<bool>(), 1u64..4, "[a-z]{0,40}");
-    prop::collection::vec(step, 0..6).prop_map(|steps| {
-        let mut row = Row::default();
-        for (foreign, informed, counter, value) in steps {
-            if foreign {
-                row.set.sync(&foreign_set(counter, "theirs"));
-                continue;
-            }
-            let draft = Draft {
-                client: if informed {
-                    row.set.context().clone()
-                } else {
-                    Context::new()
-                },
-                value: (!value.is_empty()).then(|| Bytes::from(value)),
-                content_type: "text/plain".into(),
-                once: None,
-                ends_us: None,
-                now_us: 0,
-            };
-            row = plan_write(row, &draft, &minting(5)).0;
+/// Builds a row from a sequence of writes. Each is a tuple: whether another node made it, whether
+/// its client had read the row, the other node's counter, and the value (empty for a delete).
+pub fn row_after(writes: Vec<(bool, bool, u64, String)>) -> Row {
+    let mut row = Row::default();
+    for (foreign, informed, counter, value) in writes {
+        if foreign {
+            row.set.sync(&foreign_set(counter, "theirs"));
+            continue;
         }
-        row
-    })
+        let draft = Draft {
+            client: if informed {
+                row.set.context().clone()
+            } else {
+                Context::new()
+            },
+            value: (!value.is_empty()).then(|| Bytes::from(value)),
+            content_type: "text/plain".into(),
+            once: None,
+            ends_us: None,
+            now_us: 0,
+            #[cfg(feature = "next-release")]
+            next_release: None,
+        };
+        row = plan_write(row, &draft, &minting(5)).0;
+    }
+    row
+}
+
+/// Generates rows with up to five writes.
+#[cfg(test)]
+pub(crate) fn rows() -> impl proptest::strategy::Strategy<Value = Row> {
+    use proptest::prelude::*;
+
+    let write = (any::<bool>(), any::<bool>(), 1u64..4, "[a-z]{0,40}");
+    prop::collection::vec(write, 0..6).prop_map(row_after)
 }

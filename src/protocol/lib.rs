@@ -115,7 +115,6 @@ pub mod replica;
 pub mod scan;
 pub mod trees;
 
-#[cfg(any(test, feature = "samples"))]
 pub use kinfold_causality::samples;
 pub use kinfold_causality::{
     context, dot, expiry, id, merkle, older, once, pending, range, restored, sabotage, siblings,

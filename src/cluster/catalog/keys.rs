@@ -232,7 +232,6 @@ impl Catalog {
 
     /// Revokes a key as 0.2 did, which forgot its name: the samples of what that release wrote need
     /// it.
-    #[cfg(any(test, feature = "samples"))]
     pub fn revoke_unnamed(&mut self, id: KeyId, now_us: u64) {
         if let Some(key) = self.key(id) {
             let revoked = Key {

@@ -283,7 +283,7 @@ fn four_thousand_partitions() {
 }
 
 #[test]
-#[ignore = "minutes; the dense version of the tests above, for a release build"]
+#[ignore = "long tier"]
 fn dense() {
     for partitions in [256, 4096] {
         for zones in 1..=5 {

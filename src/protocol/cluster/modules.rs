@@ -36,7 +36,6 @@ pub(crate) struct Modules {
 
 impl Modules {
     /// Whether this node can fold with a module.
-    #[cfg(any(test, feature = "samples"))]
     pub fn holds(&self, digest: Digest) -> bool {
         self.held.contains(&digest)
     }

@@ -5,7 +5,6 @@ mod earlier;
 pub mod frame;
 #[cfg(test)]
 mod pins;
-#[cfg(any(test, feature = "samples"))]
 pub mod samples;
 mod well_formed;
 

@@ -109,7 +109,6 @@ impl Machine {
     }
 
     /// Whether this node can fold with a module.
-    #[cfg(any(test, feature = "samples"))]
     pub fn holds_module(&self, digest: super::super::catalog::Digest) -> bool {
         self.modules.holds(digest)
     }

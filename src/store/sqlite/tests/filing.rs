@@ -8,7 +8,7 @@ use super::*;
 use crate::protocol::context::Context;
 use crate::protocol::dot::Epoch;
 use crate::protocol::replica::{Draft, Minting, Mutation, SiblingLimits};
-use crate::protocol::samples::rows;
+use crate::protocol::samples::row_after;
 use crate::protocol::scan::KeyRange;
 use crate::protocol::siblings::StateHash;
 use crate::row;
@@ -29,6 +29,12 @@ enum Step {
     ForgetDamaged(u8),
     /// Before the next transaction, a bit of the row flips.
     Rot(u8),
+}
+
+/// Generates rows with up to five writes.
+fn rows() -> impl Strategy<Value = crate::protocol::replica::Row> {
+    let write = (any::<bool>(), any::<bool>(), 1u64..4, "[a-z]{0,40}");
+    prop::collection::vec(write, 0..6).prop_map(row_after)
 }
 
 fn mutations() -> impl Strategy<Value = Mutation> {
