@@ -44,6 +44,8 @@ pub mod judge;
 pub mod raft;
 pub mod request;
 pub mod storage;
+#[cfg(test)]
+mod tests;
 pub mod transactions;
 
 pub use kinfold_causality::{format, id, pending, range, sabotage, time};

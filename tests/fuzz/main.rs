@@ -2,7 +2,8 @@
 //! that the bytes do not account for.
 //!
 //! Targets: context tokens, peer frames, stored rows, percent-encoded paths, the membership
-//! record, and what strangers show of themselves (`strangers.rs`). Each begins with real encodings and bends them with
+//! record, credentials (`strangers.rs`) and the formats of strict tables (`strict.rs`).
+//! Each begins with real encodings and bends them with
 //! flips, cuts, repeats, splices and lengths that lie; where the encoding has a
 //! checksum it is made right again, so that the decoder behind it is reached.
 //! Whatever still decodes is bent further. Held against every case:
@@ -17,6 +18,7 @@
 //! bytes. Not promised: that coverage guides the bending, as a fuzzer's would be.
 
 mod strangers;
+mod strict;
 
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::cell::Cell;
@@ -469,11 +471,16 @@ fn frame(message: &Message) -> Vec<u8> {
 
 #[test]
 fn peer_frames() {
-    let real = samples::one_of_each().into_iter();
+    let messages = [samples::one_of_each(), samples::release_0_3::messages()];
+    fuzz_frames("peer frames", &messages.concat());
+}
+
+/// Fuzzes the frame decoder, starting from these messages.
+fn fuzz_frames(target: &str, messages: &[Message]) {
+    let payload = |message| frame(message)[codec::HEADER_BYTES..].to_vec();
     fuzz(
-        "peer frames",
-        real.map(|message| frame(&message)[codec::HEADER_BYTES..].to_vec())
-            .collect(),
+        target,
+        messages.iter().map(payload).collect(),
         Bound {
             per_byte: 64,
             constant: 8 << 10,

@@ -93,7 +93,12 @@ fn expiring() -> Row {
 /// The samples in this version, line by line.
 fn lines(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
-    for (index, message) in samples::one_of_each().iter().enumerate() {
+    let mut messages: Vec<_> = (0..).zip(samples::one_of_each()).collect();
+    if version >= 5 {
+        // Numbered separately, so that either list can grow.
+        messages.extend((500..).zip(samples::release_0_3::messages()));
+    }
+    for (index, message) in &messages {
         let mut frame = BytesMut::new();
         match frame::encode(message, version, &mut frame) {
             Ok(()) => {}

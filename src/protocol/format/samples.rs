@@ -1,8 +1,9 @@
-//! Messages for tests: one of every kind, with every field in use.
+//! Messages for tests: one of every kind, with every field in use. No server code uses them.
 
 mod exchanges;
 mod expiries;
 mod following;
+pub mod release_0_3;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

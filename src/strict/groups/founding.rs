@@ -57,20 +57,20 @@ pub(in super::super) struct Founded {
 )]
 pub(in super::super) struct Ballot {
     /// The id of the last founding. Only attempts that follow on the same one are compared.
-    after: u64,
-    number: u64,
-    by: u64,
+    pub after: u64,
+    pub number: u64,
+    pub by: u64,
 }
 
 /// What a node must not forget.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
-struct Note {
+pub(super) struct Note {
     /// What was decided last.
-    last: Option<Founded>,
+    pub last: Option<Founded>,
     /// The node takes part in no lower ballot.
-    promised: Ballot,
+    pub promised: Ballot,
     /// What it accepted since `last`, if anything.
-    accepted: Option<(Ballot, Founded)>,
+    pub accepted: Option<(Ballot, Founded)>,
 }
 
 /// What nodes say to each other about the founding.

@@ -577,4 +577,4 @@ impl Groups {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -48,9 +48,9 @@ pub(in super::super) struct Anew {
     /// Its only member at first.
     pub founder: Member,
     /// Its log begins after this index and term.
-    since: (Index, Term),
+    pub since: (Index, Term),
     /// By how much versions exceed indexes since then.
-    offset: u64,
+    pub offset: u64,
 }
 
 impl Anew {

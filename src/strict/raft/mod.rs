@@ -34,7 +34,7 @@ mod log;
 mod members;
 mod progress;
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;
 
 use std::sync::Arc;
 

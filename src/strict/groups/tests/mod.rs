@@ -19,6 +19,7 @@ mod reading;
 mod recovering;
 mod remembered;
 mod rewinding;
+pub(crate) mod samples;
 mod store;
 mod transactions;
 mod world;

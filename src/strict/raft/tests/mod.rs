@@ -7,4 +7,5 @@ mod mutants;
 mod pauses;
 mod promises;
 mod runs;
+pub(crate) mod samples;
 mod world;
