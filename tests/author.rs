@@ -11,7 +11,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use crate::common::{Cluster, KINFOLD, Plan, Shared, SharedCluster, eventually};
+use crate::common::{Cluster, KINFOLD, Plan, Shared, SharedCluster, eventually, skipped};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -85,7 +85,7 @@ struct Author {
 impl Author {
     /// `kinfold reconciler new`; none, loudly, when cargo cannot get the crates
     /// that it needs.
-    fn new(test: &str, arguments: &[&str]) -> Option<Self> {
+    fn new(arguments: &[&str]) -> Option<Self> {
         let home = tempfile::Builder::new()
             .prefix("kinfold author ")
             .tempdir()
@@ -104,7 +104,7 @@ impl Author {
                 return Some(author);
             }
         }
-        eprintln!("SKIPPED {test}: cargo reaches neither its registry nor a copy of it");
+        skipped("cargo reaches neither its registry nor a copy of it");
         None
     }
 
@@ -163,12 +163,12 @@ impl Author {
 
     /// `kinfold reconciler build`; false, loudly, where there is no target.
     #[track_caller]
-    fn build(&self, test: &str) -> bool {
+    fn build(&self) -> bool {
         let ran = self.kinfold(&["reconciler", "build"]);
         if ran.stderr.contains("has no target wasm32") {
             ran.code(1)
                 .complains("rustup target add wasm32-unknown-unknown");
-            eprintln!("SKIPPED {test}: there is no WebAssembly target");
+            skipped("there is no WebAssembly target");
             return false;
         }
         ran.code(0).says("imports nothing");
@@ -207,15 +207,14 @@ fn reads(author: &Author, table: &str, node: usize, wanted: &str, siblings: u64)
 
 #[test]
 fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
-    let test = "from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way";
-    let Some(author) = Author::new(test, &["wish-list"]) else {
+    let Some(author) = Author::new(&["wish-list"]) else {
         return;
     };
     author
         .run("cargo", &["test"])
         .code(0)
         .says("test tests::the_merge_is_lawful ... ok");
-    if !author.build(test) {
+    if !author.build() {
         return;
     }
     let module = author.crate_dir.join("wish-list.wasm");
@@ -273,7 +272,7 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
         .code(101)
         .says("not order-free")
         .says("KINFOLD_SEED=");
-    assert!(author.build(test), "it builds all the same");
+    assert!(author.build(), "it builds all the same");
     author
         .kinfold(&["reconciler", "check", "wish-list.wasm"])
         .code(1)
@@ -301,15 +300,14 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
 
 #[test]
 fn a_data_type_takes_operations() {
-    let test = "a_data_type_takes_operations";
-    let Some(author) = Author::new(test, &["tally", "--data-type"]) else {
+    let Some(author) = Author::new(&["tally", "--data-type"]) else {
         return;
     };
     author
         .run("cargo", &["test"])
         .code(0)
         .says("test tests::the_data_type_is_lawful ... ok");
-    if !author.build(test) {
+    if !author.build() {
         return;
     }
     author
@@ -353,15 +351,14 @@ fn a_data_type_takes_operations() {
 
 #[test]
 fn a_data_type_for_strict_tables_refuses_what_its_rules_forbid() {
-    let test = "a_data_type_for_strict_tables_refuses_what_its_rules_forbid";
-    let Some(author) = Author::new(test, &["till", "--strict"]) else {
+    let Some(author) = Author::new(&["till", "--strict"]) else {
         return;
     };
     author
         .run("cargo", &["test"])
         .code(0)
         .says("test tests::the_data_type_is_lawful ... ok");
-    if !author.build(test) {
+    if !author.build() {
         return;
     }
     author
@@ -418,7 +415,7 @@ fn mistakes_are_told_in_a_line_that_says_what_to_do() {
         .expect("it runs");
     let ran = Ran::from(ran);
     if ran.code == Some(0) {
-        eprintln!("SKIPPED what a Rust without a WebAssembly target is told: this one has it");
+        skipped("the error for a missing WebAssembly target: this Rust has the target");
         return;
     }
     ran.code(1).complains("holds no tool chain");
@@ -437,7 +434,6 @@ fn mistakes_are_told_in_a_line_that_says_what_to_do() {
 /// A crate may need a flag for WebAssembly, as `getrandom` does for a backend of its own.
 #[test]
 fn the_crates_own_flags_count() {
-    const TEST: &str = "the_crates_own_flags_count";
     let home = tempfile::tempdir().expect("a temporary folder");
     let author = Author {
         crate_dir: home.path().to_owned(),
@@ -462,7 +458,7 @@ fn the_crates_own_flags_count() {
         command.envs(variable.map(|flags| ("RUSTFLAGS", flags)));
         let ran = Ran::from(command.output().expect("it runs"));
         if ran.stderr.contains("has no target wasm32") {
-            eprintln!("SKIPPED {TEST}: there is no WebAssembly target");
+            skipped("there is no WebAssembly target");
             return;
         }
         // It compiles, and exports nothing.

@@ -1,7 +1,8 @@
-//! The program as its users have it: real processes on this machine's disks and network.
+//! The full tier's tests on real server processes, disks and networks.
 //!
-//! All of it is one binary. These tests mostly wait for nodes, and in one binary they wait side by
-//! side. `cargo test --test program -- faults::late` runs those of one file.
+//! `scripts/test-all` runs them; a plain `cargo test` neither builds nor runs them. They share one
+//! binary because they mostly wait for nodes, and can do so in parallel.
+//! `cargo test --test program -- faults::late` runs the tests of one file.
 
 mod common;
 

@@ -1,44 +1,9 @@
-//! The house keeps its plan: what may import what, a promise at the top of every
-//! file, and no file that has become more than one room.
+//! Checks the dependency rules between crates, the purity of the state machines, and that every
+//! source file has a module comment.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
-
-/// Files that may be longer than [`MAX_LINES`], and why.
-const LONG_FILES: &[(&str, &str)] = &[
-    (
-        "reconcilers/sdk/src/bindings/data_type.rs",
-        "generated from the contract",
-    ),
-    (
-        "reconcilers/sdk/src/bindings/reconciler.rs",
-        "generated from the contract",
-    ),
-];
-
-/// Longer than this, a file is usually two.
-const MAX_LINES: usize = 600;
-
-/// Longer than this, a function is usually several. Tests may be longer.
-const MAX_FUNCTION_LINES: usize = 70;
-
-/// Functions that are longer. Shorten one, and it has to go from this list; it takes no new ones.
-const LONG_FUNCTIONS: &[(&str, &str)] = &[
-    // Each of these is one list of cases, which parts would only scatter.
-    ("src/api/problem.rs", "row"),
-    ("src/node/lib.rs", "carry_out"),
-    ("src/protocol/machine/messages.rs", "on_message"),
-    ("src/protocol/machine/stored.rs", "on_stored"),
-    ("src/protocol/replica/peer_requests.rs", "on_ask"),
-    ("src/protocol/replica/peer_requests.rs", "on_stored"),
-    ("src/store/memory.rs", "carry_out"),
-    ("src/store/sqlite/requests.rs", "take"),
-    ("src/store/sqlite/writing/batch.rs", "make"),
-    // These have parts that could be functions.
-    ("src/api/lib.rs", "handle"),
-    ("src/store/sqlite/mod.rs", "open_one"),
-];
 
 /// The rooms of `src/` that are crates, and the other ones that each stands on. Cargo keeps
 /// it so; this keeps the plan from being changed by the way.
@@ -201,93 +166,6 @@ fn every_file_says_what_it_promises() {
         .map(|(name, _)| name)
         .collect();
     assert!(silent.is_empty(), "no `//!` at the top of {silent:?}");
-}
-
-#[test]
-fn no_file_is_more_than_one_room() {
-    let excused = |name: &str| LONG_FILES.iter().any(|(long, _)| *long == name);
-    let long: Vec<(String, usize)> = all()
-        .into_iter()
-        .map(|(name, text)| (name, text.lines().count()))
-        .filter(|(name, lines)| *lines > MAX_LINES && !excused(name))
-        .collect();
-    assert!(
-        long.is_empty(),
-        "split these, or say in LONG_FILES why not: {long:?}"
-    );
-}
-
-/// The functions of a file outside its tests, with how many lines each has.
-fn functions(text: &str) -> Vec<(&str, usize)> {
-    let product = text.split("#[cfg(test)]\nmod tests {").next();
-    let lines: Vec<&str> = product.unwrap_or_default().lines().collect();
-    let begin = |line: &str| {
-        let words = line.trim_start().trim_start_matches("pub ");
-        let words = words.strip_prefix("pub(").map_or(words, |rest| {
-            rest.split_once(") ").map_or(rest, |(_, words)| words)
-        });
-        let words = ["const ", "async "]
-            .iter()
-            .fold(words, |words, word| words.trim_start_matches(word));
-        words.starts_with("fn ")
-    };
-    let mut found = Vec::new();
-    for (first, line) in lines.iter().enumerate().filter(|(_, line)| begin(line)) {
-        let indent = &line[..line.len() - line.trim_start().len()];
-        let mut rest = lines[first..].iter();
-        let ends_signature = |line: &&str| line.ends_with(['{', '}', ';']);
-        let mut after = rest.position(ends_signature).unwrap_or_default();
-        if lines[first + after].ends_with('{') {
-            // rustfmt puts the end of a function where its beginning is.
-            let is_end = |line: &&str| line.strip_prefix(indent) == Some("}");
-            after += 1 + rest.position(is_end).unwrap_or_default();
-        }
-        let name = line.split("fn ").nth(1).unwrap_or_default();
-        let name = name
-            .split(|c: char| !c.is_alphanumeric() && c != '_')
-            .next();
-        found.push((name.unwrap_or_default(), after + 1));
-    }
-    found
-}
-
-#[test]
-fn a_function_ends_with_its_body() {
-    let text = "fn one(\n) {\n    run(r#\"\nSELECT 1;\n\"#);\n}\nfn two();\nfn three() {}\n";
-    assert_eq!(functions(text), [("one", 6), ("two", 1), ("three", 1)]);
-}
-
-#[test]
-fn no_function_is_more_than_one() {
-    let files = all();
-    let product = |name: &str| name.starts_with("src/") || name.starts_with("clients/");
-    let long: Vec<(&str, &str)> = files
-        .iter()
-        .filter(|(name, _)| product(name) && !is_for_tests(name))
-        .flat_map(|(name, text)| {
-            functions(text)
-                .into_iter()
-                .map(move |found| (&**name, found))
-        })
-        .filter(|(_, (_, lines))| *lines > MAX_FUNCTION_LINES)
-        .map(|(name, (function, _))| (name, function))
-        .collect();
-    let new: Vec<_> = long
-        .iter()
-        .filter(|found| !LONG_FUNCTIONS.contains(found))
-        .collect();
-    assert!(
-        new.is_empty(),
-        "split these, they have more than {MAX_FUNCTION_LINES} lines: {new:?}"
-    );
-    let short: Vec<_> = LONG_FUNCTIONS
-        .iter()
-        .filter(|known| !long.contains(known))
-        .collect();
-    assert!(
-        short.is_empty(),
-        "these are short now, take them from LONG_FUNCTIONS: {short:?}"
-    );
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::thread;
 
-use crate::common::{Cluster, Expect, Plan, item};
+use crate::common::{Cluster, Expect, Plan, item, skipped};
 
 /// What the page tries: a request that browsers send without asking, one that they ask for
 /// first, and a read. What came of each stands in the document when all is over.
@@ -79,7 +79,7 @@ fn visit(browser: &PathBuf, port: u16) -> String {
 #[test]
 fn a_page_of_another_site_changes_nothing_unless_it_is_named() {
     let Some(browser) = browser() else {
-        println!("SKIPPED: there is no Chromium here; `apt-get install chromium` brings it");
+        skipped("there is no Chromium here; `apt-get install chromium` brings it");
         return;
     };
     let tables = "[tables.raw]\nn = 1\nr = 1\nw = 1\n\

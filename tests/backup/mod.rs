@@ -44,23 +44,9 @@ struct Place {
     endpoints: String,
 }
 
-/// Has what this thread starts get a processor like any other program. A backup else works only
-/// while nobody wants one, and tests run where others compile.
-fn ask_for_a_processor() {
-    let thread = fs::read_link("/proc/thread-self").expect("Linux");
-    let number = thread.file_name().expect("a thread");
-    let set = Command::new("chrt")
-        .args(["--batch", "--pid", "0"])
-        .arg(number)
-        .status();
-    if !set.is_ok_and(|status| status.success()) {
-        println!("there is no chrt: backups work when nobody else does");
-    }
-}
-
 impl Place {
     fn new(cluster: &Cluster) -> Self {
-        ask_for_a_processor();
+        crate::common::use_batch_scheduling();
         Place {
             dir: tempfile::tempdir().expect("a folder"),
             endpoints: cluster.seeds().join(","),

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use serde_json::json;
 
 use super::{Place, TABLES};
-use crate::common::{Cluster, Expect, KINFOLD, Plan, eventually, free_port, item, wait};
+use crate::common::{Cluster, Expect, KINFOLD, Plan, eventually, free_port, item, skipped, wait};
 
 /// The shell blocks of a page, in their order.
 fn blocks(page: &str) -> Vec<String> {
@@ -195,7 +195,7 @@ fn anyone_can_look_into_the_file_as_the_page_says() {
         Ok(output) if output.status.code() != Some(127) => {
             assert!(output.status.success(), "{output:?}");
         }
-        _ => eprintln!("SKIPPED: there is no sqlite3 here; its library was asked the same"),
+        _ => skipped("there is no sqlite3 here; its library was asked the same"),
     }
 }
 
@@ -206,7 +206,9 @@ fn look_with_duckdb(place: &Place) {
     let packages = "import duckdb, duckdb_extension_sqlite_scanner";
     let has_it = Command::new(&python).args(["-c", packages]).output();
     if !has_it.is_ok_and(|output| output.status.success()) {
-        eprintln!("SKIPPED: {python} lacks duckdb and duckdb-extension-sqlite-scanner");
+        skipped(&format!(
+            "{python} lacks duckdb and duckdb-extension-sqlite-scanner"
+        ));
         return;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backup/look.py");

@@ -8,7 +8,8 @@ use serde_json::json;
 
 use super::{Ran, command, run};
 use crate::common::{
-    Cluster, Expect, KINFOLD, Launch, Node, Plan, forget, item, signals, until, wait, watch,
+    Cluster, Expect, KINFOLD, Launch, Node, Plan, forget, item, signals, skipped, until, wait,
+    watch,
 };
 
 fn hang_up(node: &Node) {
@@ -110,7 +111,7 @@ fn a_node_ends_with_its_terminal() {
         .stdout(Stdio::null())
         .spawn();
     let Ok(mut terminal) = terminal else {
-        println!("SKIPPED: there is no `script` here, which makes a terminal");
+        skipped("there is no `script` here, which makes a terminal");
         return;
     };
     until("it is ready", || {

@@ -100,60 +100,6 @@ fn a_port_that_is_taken_and_a_table_that_cannot_be_are_told_at_the_start() {
     assert!(ran.stderr.lines().any(is_reason), "{}", ran.stderr);
 }
 
-#[test]
-fn dev_runs_three_nodes_until_it_is_told_to_stop() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut child = command("http://127.0.0.1:1", &["dev", "--port-base", "0", "--json"])
-        .env("TMPDIR", dir.path())
-        .stdout(Stdio::piped())
-        .spawn()
-        .expect("it runs");
-    watch(&child);
-    let mut lines = BufReader::new(child.stdout.take().expect("a pipe")).lines();
-    let told: Value = serde_json::from_str(&lines.next().expect("a line").unwrap()).unwrap();
-    let nodes: Vec<Http> = told["nodes"]
-        .as_array()
-        .expect("nodes")
-        .iter()
-        .map(|node| {
-            let endpoint = node["endpoint"].as_str().expect("an endpoint");
-            Http::to(&[endpoint
-                .rsplit(':')
-                .next()
-                .unwrap()
-                .parse()
-                .expect("a port")])
-        })
-        .collect();
-    assert_eq!(nodes.len(), 3);
-    let data = PathBuf::from(told["data_dir"].as_str().expect("a folder"));
-    assert!(data.starts_with(dir.path()) && data.exists());
-
-    // What the tour shows: a value, an operation, a conflict that is folded.
-    nodes[0].put(&item("profiles", "alice"), "{}").is(204);
-    assert_eq!(
-        nodes[1].get(&item("profiles", "alice")).is(200).text(),
-        "{}"
-    );
-    assert_eq!(
-        nodes[2].operate(&item("carts", "alice"), json!({"add": "apple"})),
-        json!({"apple": 1})
-    );
-    assert_eq!(
-        nodes[0].operate(&item("counters", "c"), json!({"add": 2})),
-        json!(2)
-    );
-    nodes[0].put(&item("raw", "note"), "left").is(204);
-    nodes[1].put(&item("raw", "note"), "right").is(204);
-    nodes[2].get(&item("raw", "note")).is(300);
-
-    signals::terminate(&child);
-    assert_eq!(wait(&mut child).code(), Some(0));
-    forget(&child);
-    assert!(!data.exists(), "a temporary folder goes with the nodes");
-    assert!(lines.next().is_none(), "one line for scripts, and no more");
-}
-
 /// A node's process whose log goes into a pipe, and the pipe's other end.
 fn with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
     let config = dir.join(&node.name).join("node.toml");

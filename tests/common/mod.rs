@@ -11,36 +11,36 @@
 
 mod compiled;
 pub mod http;
+mod logs;
+mod priority;
 mod reaper;
 mod shared;
 pub mod signals;
+mod wait;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
+use std::io::Write;
 use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError, RwLock};
 use std::thread;
-use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
 use serde_json::Value;
 use tempfile::TempDir;
 
 pub use http::{Expect, Http, item};
 pub use kinfold_client::{Reply, Request};
+pub use logs::assert_untroubled;
+pub use priority::use_batch_scheduling;
 pub use reaper::{StopWhenDropped, forget, remove_at_end, watch};
 pub use shared::{Shared, SharedCluster};
+pub use wait::{eventually, until};
 
 /// The binary under test.
 pub const KINFOLD: &str = env!("CARGO_BIN_EXE_kinfold");
-/// How long anything may take that should take moments: many times what a busy
-/// machine needs, so that only what never happens runs into it.
-const PATIENCE: Duration = Duration::from_secs(180);
-/// How often a condition is looked at.
-const POLL: Duration = Duration::from_millis(20);
 /// How often a cluster is tried with other ports when some were taken between
 /// their choice and their use.
 const MAX_PORT_TRIES: u32 = 5;
@@ -52,33 +52,16 @@ const REPLICAS: usize = 3;
 /// How much of a node's log is shown when a test fails, in lines.
 const SHOWN_LOG_LINES: usize = 60;
 
-/// Waits until `look` finds something.
-#[track_caller]
-pub fn eventually<T>(what: &str, mut look: impl FnMut() -> Result<T, String>) -> T {
-    let clock = SystemClock::new();
-    loop {
-        let reason = match look() {
-            Ok(found) => return found,
-            Err(reason) => reason,
-        };
-        assert!(
-            clock.now().monotonic_ms < PATIENCE.as_millis() as u64,
-            "not within {PATIENCE:?}: {what}; last: {reason}"
-        );
-        thread::sleep(POLL);
-    }
-}
-
-/// Waits until `look` is true.
-#[track_caller]
-pub fn until(what: &str, mut look: impl FnMut() -> bool) {
-    eventually(what, || {
-        if look() {
-            Ok(())
-        } else {
-            Err("not yet".to_owned())
-        }
-    });
+/// Reports that the current test, or a part of it, cannot run on this machine.
+///
+/// `scripts/test-all` fails on these lines unless it expects them.
+pub fn skipped(reason: &str) {
+    let thread = thread::current();
+    let line = format!("SKIPPED: {}: {reason}\n", thread.name().unwrap_or("a test"));
+    // The test runner would capture `eprintln!`, and discard it because the test passes.
+    std::io::stderr()
+        .write_all(line.as_bytes())
+        .expect("stderr is writable");
 }
 
 /// A port that nobody listens on now.
@@ -458,6 +441,13 @@ impl Cluster {
         panic!("no cluster after {MAX_PORT_TRIES} choices of ports");
     }
 
+    /// Starts all prepared nodes, and waits until they see one another.
+    #[track_caller]
+    pub fn start_all(&self) {
+        self.nodes.iter().for_each(Node::start);
+        assert!(self.settle(), "another process took a node's port");
+    }
+
     /// Waits until all running nodes serve and see all nodes up. False when a
     /// node could not have its port; one that ended otherwise fails the test.
     #[track_caller]
@@ -475,6 +465,7 @@ impl Cluster {
                 if let Some(reason) = node.not_ready() {
                     return Err(format!("{}: {reason}", node.name));
                 }
+                compiled::keep(&node.data_dir());
                 let up = node.sees_up()?;
                 if up != count {
                     return Err(format!("{} sees {up} of {count} nodes up", node.name));

@@ -1,6 +1,5 @@
 //! Clocks that are an hour off, and step.
 
-use super::heal::start;
 use super::shim::{Shim, available};
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Expect, Plan, item, until};
@@ -21,14 +20,14 @@ fn lied_to(plan: Plan) -> (Cluster, Vec<Shim>) {
 
 #[test]
 fn clocks_are_an_hour_off_and_step() {
-    if !available("clocks::clocks_are_an_hour_off_and_step") {
+    if !available() {
         return;
     }
     let profiles = "[tables.profiles]\nreconciler = \"lww\"\n";
     let (cluster, shims) = lied_to(Plan::with(&format!("{TABLES}\n{profiles}")));
     shims[0].clock_off_by(HOUR);
     shims[1].clock_off_by(-HOUR);
-    start(&cluster);
+    cluster.start_all();
 
     // Who has seen a write comes after it, whatever the clocks say.
     let path = item("profiles", "p");
@@ -85,12 +84,12 @@ fn clocks_are_an_hour_off_and_step() {
 
 #[test]
 fn a_clock_that_is_ahead_ends_nothing() {
-    if !available("clocks::a_clock_that_is_ahead_ends_nothing") {
+    if !available() {
         return;
     }
     let (cluster, shims) = lied_to(Plan::with("exchange_interval = \"1s\"\n\n[tables.raw]\n"));
     shims[0].clock_off_by(2 * HOUR);
-    start(&cluster);
+    cluster.start_all();
     let path = item("raw", "lasting");
     for node in 0..3 {
         let wanted = format!("{path}{node}?expires=1h&w=all");

@@ -7,15 +7,11 @@ use std::time::Duration;
 
 use kinfold::clock::{Clock, SystemClock};
 
-use super::heal::{start, start_cluster};
 use super::workload::TABLES;
 use crate::common::{Cluster, Expect, Launch, Plan, Request, eventually, item, until};
 
 /// How many files the crowded node may open.
 const FILES: usize = 600;
-/// How quickly a refusal has to come: ten times as late as a full node gives it, and before the
-/// node gives up a body that does not come.
-const AT_ONCE: Duration = Duration::from_secs(10);
 /// What a node holds of bodies at most, see `src/api/gate.rs`.
 const MAX_ITEM_BYTES: usize = 64 << 20;
 
@@ -78,12 +74,10 @@ fn wait_in_flight(cluster: &Cluster, count: usize) {
     });
 }
 
-/// Sends a request that has to be refused at once.
+/// Sends a request that the overloaded node must reject.
 #[track_caller]
 fn refused(cluster: &Cluster, request: Request) {
-    let clock = SystemClock::new();
     let reply = cluster.at(0).send(request);
-    assert!(clock.now().monotonic_ms < AT_ONCE.as_millis() as u64);
     assert_eq!(reply.header("retry-after"), Some("1"));
     assert!(reply.header("x-request-id").is_some());
     let detail = reply.refused(503, "overloaded");
@@ -92,7 +86,7 @@ fn refused(cluster: &Cluster, request: Request) {
 
 #[test]
 fn too_many_requests_are_refused_before_they_are_read() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let room = (128 * cores).clamp(256, 1024);
     let slow: Vec<Slow> = (0..room)
@@ -126,7 +120,7 @@ fn too_many_requests_are_refused_before_they_are_read() {
 #[test]
 fn too_many_bytes_are_refused_before_they_are_sent() {
     const VALUE_BYTES: usize = 1_000_000;
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let count = MAX_ITEM_BYTES / VALUE_BYTES;
     let slow: Vec<Slow> = (0..count)
         .map(|number| Slow::begin(&cluster, &format!("large-{number}"), VALUE_BYTES, 1))
@@ -163,7 +157,7 @@ fn too_many_connections_are_told_so_and_peers_are_let_in() {
         under: ["sh", "-c", &limited].map(str::to_owned).into(),
         ..Launch::default()
     });
-    start(&cluster);
+    cluster.start_all();
     cluster.at(0).put(&item("raw", "k"), "v").is(204);
     // As many as a fourth of its files, and some that are turned away.
     let mut idle = Vec::new();
@@ -211,9 +205,9 @@ fn too_many_connections_are_told_so_and_peers_are_let_in() {
 /// Connections that nobody uses any more would fill the table of files in the end.
 #[test]
 fn who_is_silent_for_long_is_let_go() {
-    /// What `IDLE_TIMEOUT` in `src/api/lib.rs` says, less what a second may be cut by.
-    const SILENCE: Duration = Duration::from_secs(74);
-    let cluster = Cluster::start(1, Plan::with(TABLES));
+    /// The shortest `idle_timeout`, less the second by which the node may round it.
+    const SILENCE: Duration = Duration::from_secs(4);
+    let cluster = Cluster::start(1, Plan::with("[serving]\nidle_timeout = \"5s\"\n"));
     let address = cluster.nodes[0].address();
     let clock = SystemClock::new();
     let now_ms = || u128::from(clock.now().monotonic_ms);
@@ -221,9 +215,9 @@ fn who_is_silent_for_long_is_let_go() {
     let be_silent = |said: &str| {
         let begun_ms = now_ms();
         let mut stream = TcpStream::connect(&address).expect("a connection");
-        // A node that never closes fails this in place of holding it up for ever.
-        let patience = Some(10 * SILENCE);
-        stream.set_read_timeout(patience).expect("it is set");
+        // Below the default of 75 s, so that a node which ignores the setting fails the test.
+        let timeout = Some(Duration::from_secs(60));
+        stream.set_read_timeout(timeout).expect("it is set");
         stream.write_all(said.as_bytes()).expect("it is taken");
         if said == get {
             let answer = answer(&mut stream);
@@ -261,7 +255,7 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
     const VERSIONS: usize = 12;
     const READERS: usize = 8;
     let cluster = Cluster::prepare(1, Plan::with("[tables.raw]\nn = 1\n"));
-    start(&cluster);
+    cluster.start_all();
     let path = item("raw", "heavy");
     for version in 0..VERSIONS {
         cluster

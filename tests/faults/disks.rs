@@ -7,7 +7,6 @@ use std::path::Path;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::heal::start;
 use super::isolation::{isolated, loopback, run};
 use super::shim::{Shim, available};
 use super::workload::{TABLES, heal_and_judge, work_under};
@@ -155,12 +154,12 @@ fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
 
 #[test]
 fn a_full_disk_refuses_writes_and_serves_reads() {
-    if !available("disks::a_full_disk_refuses_writes_and_serves_reads") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(1, Plan::with(LONE));
     let shim = Shim::under(&cluster.nodes[0], cluster.dir());
-    start(&cluster);
+    cluster.start_all();
     a_full_disk_comes_and_goes(&cluster, |full| shim.no_space(full));
 }
 
@@ -192,7 +191,7 @@ fn a_full_file_system_refuses_writes_and_serves_reads() {
     fs::create_dir_all(&data_dir).expect("a folder");
     let at = data_dir.to_str().expect("a path of text");
     run("mount", &["-t", "tmpfs", "-o", "size=64m", "none", at]);
-    start(&cluster);
+    cluster.start_all();
     a_full_disk_comes_and_goes(&cluster, |full| set_full(&data_dir, full));
     run("umount", &[at]);
 }
@@ -211,7 +210,7 @@ fn a_disk_that_values_have_filled_is_emptied_by_deletions() {
     fs::create_dir_all(&data_dir).expect("a folder");
     let at = data_dir.to_str().expect("a path of text");
     run("mount", &["-t", "tmpfs", "-o", "size=80m", "none", at]);
-    start(&cluster);
+    cluster.start_all();
     let http = cluster.at(0);
     let value = "x".repeat(100_000);
     let mut stored = 0;
@@ -240,12 +239,12 @@ fn a_disk_that_values_have_filled_is_emptied_by_deletions() {
 
 #[test]
 fn two_nodes_go_on_beside_a_full_one() {
-    if !available("disks::two_nodes_go_on_beside_a_full_one") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(3, Plan::with(TABLES));
     let shim = Shim::under(&cluster.nodes[1], cluster.dir());
-    start(&cluster);
+    cluster.start_all();
     let history = work_under(&cluster, |progress| {
         for _ in 0..2 {
             progress.wait_for(BETWEEN);
@@ -260,13 +259,13 @@ fn two_nodes_go_on_beside_a_full_one() {
 
 #[test]
 fn a_failed_sync_ends_the_process() {
-    if !available("disks::a_failed_sync_ends_the_process") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(1, Plan::with(LONE));
     let shim = Shim::under(&cluster.nodes[0], cluster.dir());
     let node = &cluster.nodes[0];
-    start(&cluster);
+    cluster.start_all();
     let mut told = Told::default();
     assert!(told.put(node.http()));
     shim.fail_sync(true);
@@ -293,7 +292,7 @@ fn a_failed_sync_ends_the_process() {
 /// Without its last records, a node would give up its strict items after a loss of power.
 #[test]
 fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
-    if !available("disks::a_node_with_strict_tables_syncs_its_records_under_any_durability") {
+    if !available() {
         return;
     }
     let tables = "[tables.locks]\nconsistency = \"strict\"\n";
@@ -301,21 +300,43 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     let node = &cluster.nodes[0];
     let shim = Shim::under(node, cluster.dir());
     node.set_args(&["--durability", "os"]);
-    start(&cluster);
-    // The groups finish their first writes. Then nobody asks anything, so only records are written.
-    std::thread::sleep(std::time::Duration::from_secs(3));
+    cluster.start_all();
+    // Once the groups have finished their first writes, only membership records are written.
+    node.http()
+        .put(&format!("{}?timeout_ms=60000", item("locks", "k")), "v")
+        .is(204);
+    let modified = || {
+        ["items-00.db-wal", "strict/items-00.db-wal"].map(|file| {
+            let metadata = std::fs::metadata(node.data_dir().join(file));
+            metadata.and_then(|it| it.modified()).expect("a WAL")
+        })
+    };
+    let (mut before, mut records) = (modified(), 0);
+    until(
+        "two records are written while the groups write nothing",
+        || {
+            let now = modified();
+            records = if now[1] == before[1] {
+                records + u32::from(now[0] != before[0])
+            } else {
+                0
+            };
+            before = now;
+            records == 2
+        },
+    );
     shim.fail_sync(true);
     assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
 }
 
 #[test]
 fn two_nodes_go_on_beside_one_whose_sync_failed() {
-    if !available("disks::two_nodes_go_on_beside_one_whose_sync_failed") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(3, Plan::with(TABLES));
     let shim = Shim::under(&cluster.nodes[2], cluster.dir());
-    start(&cluster);
+    cluster.start_all();
     let history = work_under(&cluster, |progress| {
         progress.wait_for(BETWEEN);
         shim.fail_sync(true);
@@ -331,7 +352,7 @@ fn two_nodes_go_on_beside_one_whose_sync_failed() {
 #[test]
 fn a_program_that_reads_a_file_for_long_makes_nobody_wait() {
     let cluster = Cluster::prepare(1, Plan::with(LONE));
-    start(&cluster);
+    cluster.start_all();
     let node = &cluster.nodes[0];
     node.http().put(&item("raw", "first"), "v").is(204);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY;
@@ -373,7 +394,7 @@ fn a_program_that_reads_a_file_for_long_makes_nobody_wait() {
 
 #[test]
 fn a_node_with_a_full_disk_has_others_take_its_writes() {
-    if !available("disks::a_node_with_a_full_disk_has_others_take_its_writes") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(3, Plan::with("[tables.raw]\nchanges = \"1h\"\n"));
@@ -381,7 +402,7 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
         .iter()
         .map(|node| Shim::under(node, cluster.dir()))
         .collect();
-    start(&cluster);
+    cluster.start_all();
     let changes = |cursor: &str| {
         let path = format!("/v1/tables/raw/changes?limit=1000&cursor={cursor}");
         let told = cluster.at(1).get(&path).is(200).document();
@@ -431,13 +452,13 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
 /// Such nodes lack records of their last deeds, as older copies of their directories would.
 #[test]
 fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full() {
-    if !available("disks::strict_tables_go_on_when_nodes_are_started_again") {
+    if !available() {
         return;
     }
     let cluster = Cluster::prepare(3, Plan::default());
     let shim = |node| Shim::under(node, cluster.dir());
     let shims: Vec<Shim> = cluster.nodes.iter().map(shim).collect();
-    start(&cluster);
+    cluster.start_all();
     let first = cluster.at(0);
     first
         .put("/v1/tables/locks", r#"{"consistency":"strict"}"#)
@@ -452,7 +473,7 @@ fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full(
             node.data_dir().join("was-full").exists()
         });
     }
-    // Their last reservations of heartbeats run out.
+    // The disks stay full until the nodes have used up the heartbeats that their records reserved.
     std::thread::sleep(std::time::Duration::from_secs(4));
     for node in 1..3 {
         cluster.nodes[node].kill9();

@@ -1,64 +1,14 @@
-//! Starting clusters, and waiting until they are whole again.
+//! Waits until a cluster has recovered from its faults.
 //!
-//! Promises: a node starts with the compiled code of the built-in modules that
-//! earlier clusters left ([`start`]), which saves seconds each and holds nothing
-//! else; [`converge`] returns once every node serves and sees every other one
-//! up, no node holds a hint, a read of all replicas finds nothing to repair in
-//! any item, and every node answers the same for each. It waits for that by
-//! looking, as long as the harness's patience lasts.
+//! [`converge`] returns once every node is ready and sees all others up, no node holds a hint, a read
+//! of all replicas finds nothing to repair, and every node returns the same for each item.
 
 use std::collections::BTreeSet;
-use std::fs;
-use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use kinfold::clock::{Clock, SystemClock};
 
-use crate::common::{Cluster, Node, Plan, Request, eventually};
-
-/// Where compiled code is kept from one cluster to the next. Nodes check what
-/// they find there, so the worst that a stale file does is to be compiled anew.
-fn compiled() -> PathBuf {
-    Path::new(env!("CARGO_TARGET_TMPDIR")).join("compiled")
-}
-
-/// Copies what the other folder lacks.
-fn copy_missing(from: &Path, to: &Path) -> std::io::Result<()> {
-    fs::create_dir_all(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let copy = to.join(entry.file_name());
-        let is_whole = copy.extension().is_some_and(|ending| ending == "code");
-        if is_whole && !copy.exists() {
-            // Tests run at once, and half a file is none.
-            let part = tempfile::NamedTempFile::new_in(to)?;
-            fs::copy(entry.path(), part.path())?;
-            part.persist(copy)?;
-        }
-    }
-    Ok(())
-}
-
-/// Starts all nodes of a cluster and waits until they see one another.
-#[track_caller]
-pub fn start(cluster: &Cluster) {
-    let kept = compiled();
-    fs::create_dir_all(&kept).expect("a folder");
-    for node in &cluster.nodes {
-        copy_missing(&kept, &node.data_dir().join("compiled")).expect("copies");
-        node.start();
-    }
-    assert!(cluster.settle(), "ports stay theirs");
-    copy_missing(&cluster.nodes[0].data_dir().join("compiled"), &kept).expect("copies");
-}
-
-/// Three nodes that see one another.
-#[track_caller]
-pub fn start_cluster(plan: Plan) -> Cluster {
-    let cluster = Cluster::prepare(3, plan);
-    start(&cluster);
-    cluster
-}
+use crate::common::{Cluster, Node, Request, eventually};
 
 /// Waits until every node serves and sees every other one up.
 #[track_caller]

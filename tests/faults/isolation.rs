@@ -5,17 +5,12 @@
 //! why it cannot; nothing outside is changed, whatever happens inside.
 
 use std::fs;
-use std::io::Write;
 use std::process::Command;
+
+use crate::common::skipped;
 
 /// Set where the body runs: a file that it makes, so that a test that was not found is noticed.
 const INSIDE: &str = "KINFOLD_TEST_INSIDE";
-
-/// Says that a test did not run, where even a quiet test runner shows it.
-pub fn skipped(test: &str, why: &str) {
-    // Not `eprintln!`, which the runner keeps to itself when a test passes.
-    writeln!(std::io::stderr(), "SKIPPED: {test}: {why}").expect("stderr is there");
-}
 
 /// Where a test finds itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,7 +45,7 @@ pub fn place(test: &str, needs: &[&[&str]]) -> Place {
             Ok(output) => String::from_utf8_lossy(&output.stderr).trim().to_owned(),
             Err(error) => error.to_string(),
         };
-        skipped(test, &format!("`unshare … {}`: {why}", need.join(" ")));
+        skipped(&format!("`unshare … {}`: {why}", need.join(" ")));
         return Place::Impossible;
     }
     let folder = tempfile::tempdir().expect("a folder");

@@ -1,8 +1,7 @@
 //! `kill -9` of any node, amid writes.
 
-use super::heal::start_cluster;
 use super::workload::{TABLES, heal_and_judge, work_under};
-use crate::common::Plan;
+use crate::common::{Cluster, Plan};
 
 /// How many nodes are killed, one after the other.
 const KILLS: usize = 6;
@@ -11,7 +10,7 @@ const BETWEEN: usize = 60;
 
 #[test]
 fn any_node_is_killed_amid_writes() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let history = work_under(&cluster, |progress| {
         for kill in 0..KILLS {
             progress.wait_for(BETWEEN);
@@ -31,7 +30,7 @@ fn any_node_is_killed_amid_writes() {
 
 #[test]
 fn all_nodes_are_killed_at_once() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let history = work_under(&cluster, |progress| {
         for _ in 0..2 {
             progress.wait_for(BETWEEN);

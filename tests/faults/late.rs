@@ -5,12 +5,10 @@
 use std::io::{Read, Write};
 use std::net::TcpStream;
 use std::thread;
-use std::time::Duration;
 
-use super::heal::start_cluster;
 use super::isolation::isolated;
 use super::network::{NEEDS, Network};
-use crate::common::{Cluster, Expect, Plan, Request, eventually, item};
+use crate::common::{Cluster, Expect, Node, Plan, Request, eventually, item, until};
 
 /// Tables in which the newest write wins.
 const LATEST: &str = "[tables.latest]\nreconciler = \"lww\"\n";
@@ -27,6 +25,17 @@ fn converged(cluster: &Cluster, path: &str) -> String {
             false => Err(format!("{path} differs")),
         }
     })
+}
+
+/// Sums the send queues of the TCP sockets in a node's network namespace.
+fn unacknowledged_bytes(node: &Node) -> u64 {
+    let sockets = std::fs::read_to_string(format!("/proc/{}/net/tcp", node.pid())).expect("Linux");
+    // The fifth column is `tx_queue:rx_queue`, in hex.
+    let queued = |socket: &str| {
+        let (sending, _) = socket.split_whitespace().nth(4)?.split_once(':')?;
+        u64::from_str_radix(sending, 16).ok()
+    };
+    sockets.lines().filter_map(queued).sum()
 }
 
 #[test]
@@ -67,11 +76,14 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
             });
         }
     });
-    // The system tries again after its own time, which doubles.
-    thread::sleep(Duration::from_secs(2));
+    // By now the forwarded requests are older than their timeouts.
+    cluster.wait_seen(0, 1, false);
     network.heal();
-    // In so long it has delivered what it kept, or nobody waits for it any more.
-    thread::sleep(Duration::from_secs(4));
+    until(
+        "the kernel has delivered or dropped what it had queued",
+        || unacknowledged_bytes(&cluster.nodes[0]) == 0,
+    );
+    assert!(cluster.settle());
     cluster.wait_no_hints();
     for path in &paths {
         assert_eq!(converged(&cluster, path), "new", "{path}");
@@ -87,7 +99,7 @@ fn leave_request(address: &str, request: &str) -> TcpStream {
 
 #[test]
 fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
-    let cluster = start_cluster(Plan::with(LATEST));
+    let cluster = Cluster::start(3, Plan::with(LATEST));
     let paths: Vec<String> = (0..ITEMS).map(|n| item("latest", n.to_string())).collect();
     for path in &paths {
         cluster.at(1).put(path, "first").is(204);
@@ -107,7 +119,8 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
     }
     let deletion = format!("DELETE {} HTTP/1.1\r\nHost: a\r\n\r\n", paths[0]);
     (&known).write_all(deletion.as_bytes()).expect("it is kept");
-    thread::sleep(Duration::from_millis(1_500));
+    // A pause that peers take for a failure is long enough for the node to notice it too.
+    cluster.wait_seen(1, 0, false);
     for path in &paths {
         let seen = cluster.at(1).get(path).is(200).token();
         cluster.at(2).put_with(path, "new", &seen).is(204);

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use kinfold::clock::{Clock, Dice, SystemClock};
 
-use super::heal::{converge, full_service, start};
+use super::heal::{converge, full_service};
 use super::isolation::{Place, place};
 use super::judge::{History, judge};
 use super::network::{NEEDS, Network};
@@ -185,7 +185,7 @@ fn spread(of: &[Duration]) -> String {
 }
 
 #[test]
-#[ignore = "long: set KINFOLD_FAULTS_MINUTES"]
+#[ignore = "long tier"]
 fn faults_at_random() {
     let network = match place(NAME, NEEDS) {
         Place::Done => return,
@@ -202,13 +202,13 @@ fn faults_at_random() {
         None => Cluster::prepare(NODES, plan),
     };
     let mut shims = Vec::new();
-    if available(NAME) {
+    if available() {
         for (index, node) in cluster.nodes.iter().enumerate() {
             let under = network.as_ref().map(|network| network.under(index));
             shims.push(Shim::with(node, cluster.dir(), under.unwrap_or_default()));
         }
     }
-    start(&cluster);
+    cluster.start_all();
     let mut faults = Faults {
         network,
         shims,

@@ -10,7 +10,6 @@ use std::process::{Child, Command, Stdio};
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::heal::start;
 use crate::common::{Cluster, Expect, Plan, item};
 
 /// Names the folder to look into, where this program is the other one.
@@ -86,7 +85,7 @@ impl Acknowledged {
 
 fn lone() -> Cluster {
     let cluster = Cluster::prepare(1, Plan::with("[tables.raw]\nn = 1\n"));
-    start(&cluster);
+    cluster.start_all();
     cluster
 }
 

@@ -9,7 +9,7 @@
 //! namespaces, a C compiler) is told so in a line that begins with `SKIPPED`,
 //! whether or not the test's output is shown.
 //!
-//! The short version runs with all other tests. The long one plays random faults
+//! The short version is part of the full tier. The long one plays random faults
 //! for as long as it is told, from a seed that it prints:
 //! `KINFOLD_FAULTS_MINUTES=30 cargo test --test program -- --ignored --nocapture faults::long`,
 //! and `KINFOLD_FAULTS_SEED` plays a seed's faults again (the interleaving with

@@ -4,7 +4,7 @@ use std::thread;
 
 use serde_json::json;
 
-use super::heal::{full_service, start};
+use super::heal::full_service;
 use super::isolation::isolated;
 use super::network::{NEEDS, Network};
 use crate::common::{Expect, Plan, Reply, Request, item, until};
@@ -32,7 +32,7 @@ fn one_half_of_a_split_cluster_makes_a_table() {
     }
     let mut network = Network::new(4);
     let cluster = network.prepare(Plan::default());
-    start(&cluster);
+    cluster.start_all();
     let strict = r#"{"consistency":"strict"}"#;
     cluster.at(0).put("/v1/tables/locks", strict).is(201);
     until("strict tables lack nothing", || {

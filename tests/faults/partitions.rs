@@ -1,14 +1,11 @@
 //! Networks that are cut: a node alone, one way only, and where two nodes do not
 //! see each other that both see a third.
 
-use std::thread;
-use std::time::Duration;
-
 use kinfold::clock::{Clock, SystemClock};
 
 use serde_json::json;
 
-use super::heal::{full_service, start};
+use super::heal::full_service;
 use super::isolation::isolated;
 use super::network::{NEEDS, Network};
 use super::workload::{TABLES, heal_and_judge, work_under};
@@ -17,9 +14,6 @@ use crate::common::{Expect, Plan, Request, eventually, item};
 
 /// How many operations go well between two faults.
 const BETWEEN: usize = 60;
-/// How long a cut lasts at least: longer than the suspicion of peers, and than
-/// requests that were under way when it came.
-const CUT: Duration = Duration::from_secs(4);
 
 #[test]
 fn networks_are_cut() {
@@ -28,7 +22,7 @@ fn networks_are_cut() {
     }
     let mut network = Network::new(4);
     let cluster = network.prepare(Plan::with(TABLES));
-    start(&cluster);
+    cluster.start_all();
     let clock = SystemClock::new();
     let history = work_under(&cluster, |progress| {
         let during = |name: &str, network: &mut Network, seen: &[(usize, usize)]| {
@@ -38,8 +32,6 @@ fn networks_are_cut() {
             }
             let noticed_ms = clock.now().monotonic_ms - begun_ms;
             progress.wait_for(BETWEEN);
-            let spent = Duration::from_millis(clock.now().monotonic_ms - begun_ms);
-            thread::sleep(CUT.saturating_sub(spent));
             network.heal();
             let whole = full_service(&cluster);
             println!("{name}: noticed after {noticed_ms} ms; healed → full service {whole:?}");
@@ -56,7 +48,8 @@ fn networks_are_cut() {
 
         // What 1 sends to 2 is lost, what 2 sends to 1 arrives.
         network.cut_one_way(1, 2);
-        during("one way", &mut network, &[]);
+        // Node 2 hears nothing from node 1, so it marks that node down.
+        during("one way", &mut network, &[(2, 1)]);
 
         // 0 and 1 do not see each other; both see 2 and 3.
         network.cut(0, 1);
@@ -104,7 +97,7 @@ fn what_several_nodes_apart_carried_out_counts_once() {
     }
     let mut network = Network::new(3);
     let cluster = network.prepare(Plan::with(TABLES));
-    start(&cluster);
+    cluster.start_all();
     let counter = item("counters", "apart");
     let cart = item("carts", "apart");
     let send = |node: usize, item: &str, query: &str, operation: &str, key: &str| {
@@ -173,7 +166,7 @@ fn a_cart_that_was_ordered_does_not_come_back() {
     }
     let mut network = Network::new(3);
     let cluster = network.prepare(Plan::with(TABLES));
-    start(&cluster);
+    cluster.start_all();
     let cart = item("carts", "ordered");
     let add = |node: usize, query: &str, thing: &str| {
         let path = format!("{cart}/operations?{query}");

@@ -4,18 +4,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
 use std::time::Duration;
 
-use kinfold::clock::{Clock, SystemClock};
 use serde_json::Value;
 
-use super::heal::start_cluster;
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Plan};
 
 /// A pause that no one should take for a death.
 const SHORT: Duration = Duration::from_secs(2);
-/// A pause that outlasts every timeout: of requests, probes, and the suspicion
-/// of peers.
-const LONG: Duration = Duration::from_secs(7);
 /// How many operations go well between two faults.
 const BETWEEN: usize = 60;
 
@@ -46,9 +41,12 @@ fn deaths_seen(cluster: &Cluster, watchers: &[usize], during: impl FnOnce()) -> 
     deaths.into_inner()
 }
 
+/// A busy machine can stretch the pause into a real failure, so CI relies on the failure detector's
+/// tests in virtual time instead.
 #[test]
+#[ignore = "long tier"]
 fn a_short_pause_is_no_death() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let mut deaths = 0;
     let history = work_under(&cluster, |progress| {
         progress.wait_for(BETWEEN);
@@ -65,26 +63,22 @@ fn a_short_pause_is_no_death() {
 
 #[test]
 fn a_node_wakes_with_old_ideas() {
-    let cluster = start_cluster(Plan::with(TABLES));
-    let clock = SystemClock::new();
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let history = work_under(&cluster, |progress| {
         for paused in 0..2 {
             progress.wait_for(BETWEEN);
             cluster.nodes[paused].pause();
-            let begun_ms = clock.now().monotonic_ms;
-            // The others notice, and go on without it.
-            cluster.wait_seen(2, paused, false);
-            let noticed_ms = clock.now().monotonic_ms - begun_ms;
-            println!("a paused node was seen down after {noticed_ms} ms");
+            // The others detect the failure, and continue without the node.
+            for other in (0..3).filter(|other| *other != paused) {
+                cluster.wait_seen(other, paused, false);
+            }
             progress.wait_for(BETWEEN);
-            let spent = Duration::from_millis(clock.now().monotonic_ms - begun_ms);
-            thread::sleep(LONG.saturating_sub(spent));
             cluster.nodes[paused].resume();
             cluster.wait_seen(2, paused, true);
         }
         progress.wait_for(BETWEEN);
     });
-    heal_and_judge("pauses of 7 s", &cluster, &history);
+    heal_and_judge("pauses until a node is marked down", &cluster, &history);
 }
 
 /// How long a slow node stands still, and how long it then runs, over and over.
@@ -95,7 +89,7 @@ const TURNS: usize = 30;
 
 #[test]
 fn a_slow_node_holds_nobody_up() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let history = work_under(&cluster, |progress| {
         progress.wait_for(BETWEEN);
         for _ in 0..TURNS {

@@ -9,7 +9,6 @@ use std::io::Write;
 use std::path::Path;
 use std::process::Command;
 
-use super::heal::start;
 use super::isolation::{isolated, loopback, run};
 use crate::common::{Cluster, Expect, Plan, Request, eventually, item, until};
 
@@ -91,7 +90,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
     let at = text(&node.data_dir());
     mount_image(&image, &at);
 
-    start(&cluster);
+    cluster.start_all();
     for number in 0..10 {
         let path = item("raw", format!("before{number}"));
         node.http().put(&path, noise(number)).is(204);

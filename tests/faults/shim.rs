@@ -9,8 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use super::isolation::skipped;
-use crate::common::{Launch, Node};
+use crate::common::{Launch, Node, skipped};
 
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
 
@@ -43,11 +42,11 @@ fn library() -> Result<&'static Path, &'static str> {
 }
 
 /// Whether nodes can be lied to here; says so if not.
-pub fn available(test: &str) -> bool {
+pub fn available() -> bool {
     match library() {
         Ok(_) => true,
         Err(why) => {
-            skipped(test, why);
+            skipped(why);
             false
         }
     }

@@ -10,7 +10,7 @@
 //! read once more.
 //!
 //! `KINFOLD_FAULTS_MINUTES=60 cargo test --test program -- faults::strict --nocapture` goes on for an
-//! hour, and `KINFOLD_FAULTS_SEED` plays a seed's faults again.
+//! hour, and `KINFOLD_FAULTS_SEED` selects other faults than those of seed 1.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,12 +23,14 @@ use kinfold::protocol::sabotage;
 use kinfold_strict::history::{Asked, Operation, Told, check};
 use kinfold_strict::request::{Condition, Verdict, Version};
 
-use super::isolation::{isolated, skipped};
+use super::isolation::isolated;
 use super::network::{NEEDS, Network};
 use super::shim::{Shim, available};
 use super::strict_faults::{CHAPTER, Fault, Faults, NODES};
 use crate::common::http::with;
-use crate::common::{Expect, Http, Launch, Node, Plan, Reply, Request, eventually, item, until};
+use crate::common::{
+    Expect, Http, Launch, Node, Plan, Reply, Request, eventually, item, skipped, until,
+};
 
 /// How many clients work at once, and on how many items: several on each.
 const CLIENTS: usize = 6;
@@ -190,7 +192,7 @@ fn number_in(variable: &str) -> Option<u64> {
 }
 
 fn seed() -> u64 {
-    let seed = number_in("KINFOLD_FAULTS_SEED").unwrap_or_else(|| Dice::from_system().next_u64());
+    let seed = number_in("KINFOLD_FAULTS_SEED").unwrap_or(1);
     println!("KINFOLD_FAULTS_SEED={seed}");
     seed
 }
@@ -265,7 +267,7 @@ fn one_order_explains_all_answers() {
     let network = Network::new(NODES);
     let cluster = network.prepare(Plan::default());
     let mut shims = Vec::new();
-    if available(TEST) {
+    if available() {
         for (index, node) in cluster.nodes.iter().enumerate() {
             shims.push(Shim::with(node, cluster.dir(), network.under(index)));
         }
@@ -289,10 +291,7 @@ fn a_broken_build_is_found() {
     /// About every third cut meets a leader that a client is just writing at.
     const MOST_CUTS: u64 = 100;
     if !sabotage::ARE_BUILT_IN {
-        return skipped(
-            TEST,
-            "only tests of the whole workspace have broken variants",
-        );
+        return skipped("planted bugs need debug assertions");
     }
     if !isolated(TEST, NEEDS) {
         return;

@@ -7,7 +7,6 @@ use std::time::Duration;
 use kinfold::clock::Dice;
 use serde_json::json;
 
-use super::heal::start;
 use super::network::Network;
 use super::shim::Shim;
 use super::strict::Shared;
@@ -66,7 +65,7 @@ impl<'c> Faults<'c> {
     /// Starts the nodes, and makes the table on which the clients work. It has three copies from the
     /// beginning.
     pub fn new(cluster: &'c Cluster, network: Network, shims: Vec<Shim>, seed: u64) -> Self {
-        start(cluster);
+        cluster.start_all();
         let table = r#"{"consistency":"strict"}"#;
         cluster.at(0).put("/v1/tables/stock", table).is(201);
         let faults = Faults {

@@ -4,9 +4,8 @@ use std::fs;
 
 use rusqlite::{Connection, OpenFlags};
 
-use super::heal::start_cluster;
 use super::workload::{TABLES, heal_and_judge, work_under};
-use crate::common::{Expect, Node, Plan, eventually, item};
+use crate::common::{Cluster, Expect, Node, Plan, eventually, item};
 
 /// How many operations go well between two faults.
 const BETWEEN: usize = 60;
@@ -31,7 +30,7 @@ fn items_on_disk(node: &Node) -> Result<u64, String> {
 
 #[test]
 fn a_wiped_node_mints_nothing_twice_and_loses_nothing() {
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     let history = work_under(&cluster, |progress| {
         progress.wait_for(2 * BETWEEN);
         cluster.nodes[0].kill9();
@@ -45,7 +44,7 @@ fn a_wiped_node_mints_nothing_twice_and_loses_nothing() {
 #[test]
 fn a_wiped_node_is_filled_again_without_anyone_reading() {
     const ITEMS: usize = 200;
-    let cluster = start_cluster(Plan::with(TABLES));
+    let cluster = Cluster::start(3, Plan::with(TABLES));
     for key in 0..ITEMS {
         let path = item("raw", format!("k{key}"));
         cluster

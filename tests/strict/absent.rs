@@ -5,7 +5,10 @@ use std::time::Duration;
 use super::leaders::count_up;
 use super::*;
 
+/// The API does not show when a witness has taken over, so this test has to sleep.
+/// `groups::tests::absent` checks the same in virtual time.
 #[test]
+#[ignore = "long tier"]
 fn clients_go_on_when_a_second_of_five_nodes_dies() {
     let cluster = Cluster::start(5, Plan::default());
     let strict = r#"{"consistency":"strict"}"#;

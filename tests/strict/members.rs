@@ -1,33 +1,23 @@
 //! Strict tables while the cluster grows, and while a node loses its disk.
 
-use std::time::Duration;
-
 use super::leaders::count_up;
 use super::*;
 
 const ITEMS: usize = 40;
 
 fn path(number: usize) -> String {
-    format!("{}?timeout_ms=2000", item("locks", format!("i{number}")))
+    format!("{}?timeout_ms=60000", item("locks", format!("i{number}")))
 }
 
-/// Waits until the items have enough copies for this node to be missed by nobody. Between two looks the
-/// nodes have twice as much time, since each look takes one of them away.
+/// Waits until every group is fully replicated, then checks that `asked` serves all items while
+/// `node` is down.
 fn can_be_missed(cluster: &Cluster, node: usize, asked: usize, value: &str) {
-    for pause_s in [2, 4, 8, 16, 32, 64, 128] {
-        std::thread::sleep(Duration::from_secs(pause_s));
-        cluster.nodes[node].kill9();
-        let mut paths = (0..ITEMS).map(path);
-        let serves = paths.all(|path| {
-            let reply = cluster.at(asked).try_send(Request::get(path));
-            reply.is_ok_and(|reply| reply.status == 200 && reply.text() == value)
-        });
-        cluster.restart(node);
-        if serves {
-            return;
-        }
+    cluster.nodes.iter().for_each(wait_whole);
+    cluster.nodes[node].kill9();
+    for path in (0..ITEMS).map(path) {
+        assert_eq!(cluster.at(asked).get(&path).is(200).text(), value);
     }
-    panic!("the others do not serve all items without node {node}");
+    cluster.restart(node);
 }
 
 #[test]

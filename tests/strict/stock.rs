@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 use kinfold_client::Client;
 
 use crate::common::http::runtime;
-use crate::common::{Cluster, Expect, Node, Plan, forget, watch};
+use crate::common::{Cluster, Expect, Node, Plan, forget, skipped, watch};
 
 #[allow(dead_code)]
 #[path = "../../examples/stock/main.rs"]
@@ -43,7 +43,7 @@ fn sell_all(cluster: &Cluster, mut next: impl FnMut(&'static str) -> String) {
 fn run_if(cluster: &Cluster, tried: &mut Command, program: &mut Command) {
     match tried.output() {
         Ok(output) if output.status.success() => run(cluster, program),
-        missing => eprintln!("SKIPPED {program:?}: {missing:?}"),
+        missing => skipped(&format!("{program:?}: {missing:?}")),
     }
 }
 

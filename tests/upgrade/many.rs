@@ -5,9 +5,9 @@
 
 use serde_json::{Value, json};
 
-use super::release::{Release, assert_untroubled};
+use super::release::Release;
 use super::rolling::replace;
-use crate::common::{Cluster, Expect, Plan, eventually};
+use crate::common::{Cluster, Expect, Plan, assert_untroubled, eventually};
 
 const TABLES: &str = "
 [tables.events]
@@ -24,8 +24,7 @@ fn sort_keys(cluster: &Cluster, node: usize) -> Vec<Value> {
 
 #[test]
 fn lists_and_batches_wait_for_the_last_member_of_0_1() {
-    let test = "many::lists_and_batches_wait_for_the_last_member_of_0_1";
-    let Some(first) = Release::first(test) else {
+    let Some(first) = Release::earlier("0.1") else {
         return;
     };
     let cluster = Cluster::prepare(3, Plan::with(TABLES));

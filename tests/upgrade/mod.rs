@@ -1,14 +1,11 @@
-//! What an earlier release stored, offered and did beside this one.
+//! Rolling upgrades between releases, and back, while clients keep working.
 //!
-//! Promises, for every release whose bytes lie in `tests/released/`: a node of the
-//! program under test opens its data directory and answers as it did ([`stored`]);
-//! every command, flag, variable, config key, route and metric that it had is still
-//! there ([`surface`]); and where its program can be had, a cluster goes from it to
-//! the program under test and back, node by node, while clients work ([`rolling`]), and has
-//! what is new when its last node has come ([`many`], [`strict`]); and the same will hold of the
-//! release after this one ([`next_release`]).
+//! [`rolling`] covers eventual tables and [`strict_rolling`] strict ones. [`many`] and [`strict`] check
+//! that new features stay unavailable until the last node is upgraded, and [`next_release`] rehearses
+//! a format change.
 //!
-//! A further program takes part as one more [`release::Release`].
+//! `tests/smoke/` checks the stored data and the API surface of earlier releases, which needs none of
+//! their programs.
 
 mod catalog;
 mod clients;
@@ -17,6 +14,5 @@ mod next_release;
 mod record;
 mod release;
 mod rolling;
-mod stored;
 mod strict;
-mod surface;
+mod strict_rolling;

@@ -10,10 +10,12 @@
 use serde_json::{Value, json};
 
 use super::catalog;
-use super::release::{Release, assert_untroubled};
+use super::release::Release;
 use super::rolling::{replace, there_and_back};
 use crate::common::http::with;
-use crate::common::{Cluster, Expect, Plan, Reply, Request, eventually, item, until};
+use crate::common::{
+    Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually, item, until,
+};
 
 /// The table whose definition changes.
 const TABLE: &str = "changing";
@@ -115,7 +117,7 @@ fn upgrade_and_use(before: &Release, next: &Release) {
 }
 
 #[test]
-#[ignore = "it compiles kinfold once more; CI runs it when formats change"]
+#[ignore = "long tier"]
 fn the_next_release_can_follow_this_one() {
     let next = Release::next();
     there_and_back(&Release::under_test(), &next);
@@ -123,9 +125,9 @@ fn the_next_release_can_follow_this_one() {
 }
 
 #[test]
-#[ignore = "it compiles kinfold once more; CI runs it when formats change"]
+#[ignore = "long tier"]
 fn the_next_release_can_follow_0_1() {
-    let Some(first) = Release::first("next_release::the_next_release_can_follow_0_1") else {
+    let Some(first) = Release::earlier("0.1") else {
         return;
     };
     let next = Release::next();

@@ -1,42 +1,19 @@
-//! Programs that nodes can be: the one under test, and earlier ones.
+//! The programs that a node can run: the one under test, earlier releases, and a rehearsal of the next.
 //!
-//! Promises: a [`Release`] runs as long as this test binary does; one that cannot be
-//! had here is told so in a line that begins with `SKIPPED`, whether or not the
-//! test's output is shown; what a node logs is judged by the same rules, whichever
-//! release it was ([`assert_untroubled`]).
+//! `KINFOLD_RELEASES` names the directory of earlier releases, which holds
+//! `COMMIT/kinfold-x86_64-linux.xz` for each. Without it, the tests that need one are skipped.
 
-use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
-use crate::common::{Cluster, KINFOLD, Node, remove_at_end};
+use crate::common::{KINFOLD, Node, remove_at_end, skipped};
 
-/// The earlier releases, and where their programs lie on machines that keep them: beside the
-/// checkout.
-const EARLIER: [(&str, &str); 2] = [
-    ("0.1", "../shared/released/0eaefda/kinfold-x86_64-linux.xz"),
-    ("0.2", "../shared/released/f472325/kinfold-x86_64-linux.xz"),
-];
+/// The version and commit of each earlier release.
+const EARLIER: [(&str, &str); 3] = [("0.1", "0eaefda"), ("0.2", "f472325"), ("0.3", "56fcb7c")];
 
 /// What a shell ends with when there is no such command.
 const COMMAND_NOT_FOUND: i32 = 127;
-
-/// What no node may say, however mixed its company is. Every line of the level
-/// `ERROR` counts too, but for [`SILENCE`].
-const TROUBLE: &[&str] = &[
-    "damaged",
-    "panicked",
-    "malformed",
-    "not a message",
-    "not hold a message",
-    "could not be taken in",
-    "will not talk",
-];
-
-/// What a node says of others that do not answer. It is true, and no trouble, when
-/// a test stops them first.
-const SILENCE: &str = "members do not answer";
 
 /// A program, and what tests call it.
 #[derive(Clone, Debug)]
@@ -54,30 +31,19 @@ impl Release {
         }
     }
 
-    /// The program of 0.1. Without it the test of this name is skipped, and says so.
-    pub fn first(test: &str) -> Option<Self> {
-        Release::earlier(0, test)
-    }
-
-    /// The same of 0.2.
-    pub fn second(test: &str) -> Option<Self> {
-        Release::earlier(1, test)
-    }
-
-    fn earlier(place: usize, test: &str) -> Option<Self> {
-        static UNPACKED: [OnceLock<Result<PathBuf, String>>; 2] = [const { OnceLock::new() }; 2];
-        let (name, packed) = EARLIER[place];
-        match UNPACKED[place].get_or_init(|| unpack(name, packed)) {
-            Ok(program) => Some(Release {
-                name: name.to_owned(),
-                program: program.clone(),
-            }),
-            Err(why) => {
-                // Not `eprintln!`, which the runner keeps to itself when a test passes.
-                writeln!(std::io::stderr(), "SKIPPED: {test}: {why}").expect("stderr is there");
-                None
-            }
-        }
+    /// Returns the program of an earlier release. If it is unavailable, reports the current test as
+    /// skipped and returns `None`.
+    pub fn earlier(version: &str) -> Option<Self> {
+        static UNPACKED: [OnceLock<Result<PathBuf, String>>; EARLIER.len()] =
+            [const { OnceLock::new() }; EARLIER.len()];
+        let index = EARLIER.iter().position(|(known, _)| *known == version);
+        let index = index.expect("a released version");
+        let unpacked = UNPACKED[index].get_or_init(|| unpack(version, EARLIER[index].1));
+        let program = unpacked.as_ref().inspect_err(|why| skipped(why)).ok()?;
+        Some(Release {
+            name: version.to_owned(),
+            program: program.clone(),
+        })
     }
 
     /// A build of this code with what the next release may bring: one more setting of
@@ -96,8 +62,8 @@ impl Release {
     }
 }
 
-/// Has cargo build the next release beside the program under test, of which it shares all
-/// dependencies.
+/// Builds the next release beside the program under test. `scripts/test-all --long` has done so
+/// before it starts the tests, so that nothing compiles while nodes run.
 fn build_next() -> PathBuf {
     const NAME: &str = "kinfold-next-release";
     let built = Command::new(env!("CARGO"))
@@ -123,11 +89,17 @@ fn build_next() -> PathBuf {
 }
 
 /// Unpacks the program into a folder that goes with this process.
-fn unpack(name: &str, from: &str) -> Result<PathBuf, String> {
-    let packed = Path::new(env!("CARGO_MANIFEST_DIR")).join(from);
-    if !packed.exists() {
-        return Err(format!("the program of {name} is not at {from}"));
-    }
+fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
+    let releases = std::env::var_os("KINFOLD_RELEASES")
+        .ok_or("KINFOLD_RELEASES does not name a directory of earlier releases")?;
+    let packed = Path::new(&releases)
+        .join(commit)
+        .join("kinfold-x86_64-linux.xz");
+    let from = packed.display();
+    assert!(
+        packed.exists(),
+        "release {name} is not at {from}; check KINFOLD_RELEASES"
+    );
     if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
         return Err(format!("the program of {name} is for Linux on x86-64"));
     }
@@ -153,24 +125,4 @@ fn unpack(name: &str, from: &str) -> Result<PathBuf, String> {
     let said = String::from_utf8_lossy(&unpacked.stderr);
     assert!(unpacked.status.success(), "{from}: {said}");
     Ok(program)
-}
-
-/// No node has met anything that it took for damage or could not read.
-#[track_caller]
-pub fn assert_untroubled(cluster: &Cluster) {
-    let troubled = |line: &&str| {
-        let error = line.contains(" ERROR ") && !line.contains(SILENCE);
-        error || TROUBLE.iter().any(|trouble| line.contains(trouble))
-    };
-    for node in &cluster.nodes {
-        let said = node.said();
-        assert!(said.contains("ready"), "node {} logs", node.name);
-        let lines: Vec<&str> = said.lines().filter(troubled).collect();
-        assert!(
-            lines.is_empty(),
-            "node {} says:\n{}",
-            node.name,
-            lines.join("\n")
-        );
-    }
 }

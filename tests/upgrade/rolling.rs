@@ -9,8 +9,8 @@
 
 use super::catalog::{self, Catalog};
 use super::clients::{self, CLIENTS, Progress, work_under};
-use super::release::{Release, assert_untroubled};
-use crate::common::{Cluster, Plan};
+use super::release::Release;
+use crate::common::{Cluster, Plan, assert_untroubled};
 use crate::faults::heal;
 
 /// How many requests clients are served in each mixture at least.
@@ -88,14 +88,21 @@ pub fn there_and_back(from: &Release, to: &Release) {
 
 #[test]
 fn from_0_1_and_back_under_traffic() {
-    if let Some(first) = Release::first("rolling::from_0_1_and_back_under_traffic") {
+    if let Some(first) = Release::earlier("0.1") {
         there_and_back(&first, &Release::under_test());
     }
 }
 
 #[test]
 fn from_0_2_and_back_under_traffic() {
-    if let Some(second) = Release::second("rolling::from_0_2_and_back_under_traffic") {
+    if let Some(second) = Release::earlier("0.2") {
         there_and_back(&second, &Release::under_test());
+    }
+}
+
+#[test]
+fn from_0_3_and_back_under_traffic() {
+    if let Some(release) = Release::earlier("0.3") {
+        there_and_back(&release, &Release::under_test());
     }
 }

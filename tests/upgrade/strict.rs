@@ -4,17 +4,16 @@
 //! config file, and the cluster stays as it was; from then on they are there, and the upgraded nodes
 //! use them; 0.2 then refuses the directories.
 
-use super::release::{Release, assert_untroubled};
+use super::release::Release;
 use super::rolling::replace;
-use crate::common::{Cluster, Expect, Plan, eventually, item};
+use crate::common::{Cluster, Expect, Plan, assert_untroubled, eventually, item};
 
 /// The config files of upgraded nodes name a strict table.
 const LOCKS: &str = "[tables.raw]\n\n[tables.locks]\nconsistency = \"strict\"\n";
 
 #[test]
 fn strict_tables_wait_for_the_last_member_of_0_2() {
-    let test = "strict::strict_tables_wait_for_the_last_member_of_0_2";
-    let Some(second) = Release::second(test) else {
+    let Some(second) = Release::earlier("0.2") else {
         return;
     };
     let cluster = Cluster::prepare(3, Plan::with("[tables.raw]\n"));

@@ -179,7 +179,7 @@ fn the_page_is_what_the_check_says() {
 }
 
 #[test]
-#[ignore = "writes docs/mistakes.md"]
+#[ignore = "manual: writes docs/mistakes.md"]
 fn write_the_page() {
     fs::write(below_root("docs/mistakes.md"), page()).expect("written");
 }

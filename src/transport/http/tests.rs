@@ -516,7 +516,7 @@ fn closing_sends_what_waits_and_ends_every_task() {
 
 /// Not a test: prints how fast messages of 1 KB go one way.
 #[test]
-#[ignore = "a measurement"]
+#[ignore = "manual: a measurement"]
 fn messages_per_second() {
     let mut world = OnSockets::default();
     world.start("a");

@@ -183,7 +183,7 @@ fn what_earlier_releases_offered_is_offered() {
 
     let is = offers(&surface);
     let mut gone = BTreeSet::new();
-    for release in ["0.1", "0.2"] {
+    for release in ["0.1", "0.2", "0.3"] {
         let path = released.with_file_name(release).join("surface.json");
         let was = fs::read_to_string(path).expect("a surface");
         let was = offers(&serde_json::from_str(&was).expect("JSON"));

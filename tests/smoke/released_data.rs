@@ -1,12 +1,8 @@
-//! What earlier releases stored opens whole, and everybody goes on from it.
+//! The data that earlier releases stored opens completely (`tests/released/`).
 //!
-//! Promises: three nodes of the program under test take over the data directories
-//! that a release wrote (`tests/released/`), with its own config files,
-//! at other addresses; at each of them every item answers as clients of that release had read
-//! it, the context token included; tables and modules are as they were; the same
-//! holds after a second start, of what the first one made of the files; its tokens
-//! still say what they covered, operations go on from the stored states, writes that are sent
-//! again are known, and access keys allow what they did.
+//! Three nodes of the program under test take over a release's data directories and config files, at
+//! other addresses. Every node must return each item, table and module as that release did, also
+//! after a restart. Its context tokens, cursors, idempotency keys and access keys must still work.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -17,10 +13,8 @@ use base64::engine::general_purpose::STANDARD;
 use serde_json::{Value, json};
 use tokio::net::TcpSocket;
 
-use super::release::assert_untroubled;
 use crate::common::http::with;
-use crate::common::{Cluster, Expect, Plan, Reply, eventually};
-use crate::faults::heal;
+use crate::common::{Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually};
 
 /// A release, and where its nodes listened: what their records say.
 struct Kept {
@@ -36,6 +30,11 @@ const FIRST: Kept = Kept {
 const SECOND: Kept = Kept {
     release: "0.2",
     addresses: ["127.0.0.1:18805", "127.0.0.1:18806", "127.0.0.1:18807"],
+};
+
+const THIRD: Kept = Kept {
+    release: "0.3",
+    addresses: ["127.0.0.1:18809", "127.0.0.1:18810", "127.0.0.1:18811"],
 };
 
 /// The module that somebody had uploaded.
@@ -176,17 +175,15 @@ fn assert_as_stored(cluster: &Cluster, expected: &Value) {
         }
 
         let reconcilers = http.get("/v1/reconcilers").is(200).document();
-        let kept = match &expected["reconcilers"] {
+        let mut kept: Vec<Value> = match &expected["reconcilers"] {
             Value::Object(digests) => digests.keys().cloned().map(Value::from).collect(),
             names => names.as_array().expect("names").clone(),
         };
-        // Built-in modules that have come since are there at once.
-        const NEW: [&str; 3] = ["counter", "list", "text"];
-        let (new, old): (Vec<_>, Vec<_>) = names(&reconcilers["reconcilers"], "name")
-            .into_iter()
-            .partition(|name| NEW.iter().any(|new| name == new));
-        assert_eq!(new, NEW);
-        assert_eq!(old, kept);
+        // Built-in modules that later releases added are available too.
+        kept.extend(["counter", "list", "text"].map(Value::from));
+        kept.sort_by_key(Value::to_string);
+        kept.dedup();
+        assert_eq!(names(&reconcilers["reconcilers"], "name"), kept);
         let uploaded = http.get(&format!("/v1/reconcilers/{UPLOADED}")).is(200);
         assert_eq!(
             uploaded.document()["digest"],
@@ -223,7 +220,7 @@ fn tokens_still_count(cluster: &Cluster, expected: &Value) {
 
     let (value, token) = stored(expected, "raw/items/k1");
     let delete = |http: &crate::common::Http| {
-        let request = crate::common::Request::delete(&value);
+        let request = Request::delete(&value);
         http.send(request.context(token).expect("a token")).is(204);
     };
     delete(cluster.at(2));
@@ -290,7 +287,7 @@ fn keys_allow_what_they_did(cluster: &Cluster, expected: &Value) {
     let asks = expected["asks"].as_array().expect("requests");
     for (turn, ask) in asks.iter().enumerate() {
         let path = ask[2].as_str().expect("a path");
-        let mut request = crate::common::Request::get(path);
+        let mut request = Request::get(path);
         if let Some(name) = ask[0].as_str() {
             let key = expected["keys"][name].as_str().expect("a key");
             request = with(request, "authorization", &format!("Bearer {key}"));
@@ -313,8 +310,8 @@ fn repeats_are_known(cluster: &Cluster, expected: &Value) {
         let text = |name: &str| repeat[name].as_str().expect("text").to_owned();
         let path = format!("/v1/tables/{}", text("path"));
         let request = match &*text("method") {
-            "PUT" => crate::common::Request::put(&path, text("body")),
-            _ => crate::common::Request::post(&path, text("body")),
+            "PUT" => Request::put(&path, text("body")),
+            _ => Request::post(&path, text("body")),
         };
         let request = with(request, "content-type", "application/json");
         let request = with(request, "idempotency-key", &text("key"));
@@ -325,15 +322,15 @@ fn repeats_are_known(cluster: &Cluster, expected: &Value) {
 }
 
 #[test]
-fn what_0_1_stored_opens_whole() {
+fn data_of_0_1_opens_completely() {
     let _closed_doors = old_addresses(&FIRST);
     let (cluster, expected) = moved_in(&FIRST);
-    heal::start(&cluster);
+    cluster.start_all();
     assert_as_stored(&cluster, &expected);
     for node in &cluster.nodes {
         assert!(node.stop().success(), "node {} ends well", node.name);
     }
-    heal::start(&cluster);
+    cluster.start_all();
     assert_as_stored(&cluster, &expected);
     tokens_still_count(&cluster, &expected);
     operations_go_on(&cluster, &expected);
@@ -341,20 +338,141 @@ fn what_0_1_stored_opens_whole() {
 }
 
 #[test]
-fn what_0_2_stored_opens_whole() {
+fn data_of_0_2_opens_completely() {
     let _closed_doors = old_addresses(&SECOND);
     let (cluster, expected) = moved_in(&SECOND);
-    heal::start(&cluster);
+    cluster.start_all();
     assert_as_stored(&cluster, &expected);
     repeats_are_known(&cluster, &expected);
     for node in &cluster.nodes {
         assert!(node.stop().success(), "node {} ends well", node.name);
     }
-    heal::start(&cluster);
+    cluster.start_all();
     assert_as_stored(&cluster, &expected);
     tokens_still_count(&cluster, &expected);
     operations_go_on(&cluster, &expected);
     assert_untroubled(&cluster);
     enforce_access(&cluster);
     keys_allow_what_they_did(&cluster, &expected);
+}
+
+/// Checks the recorded reads of strict items, indexes, texts, lists and DynamoDB tables.
+fn reads_match(cluster: &Cluster, expected: &Value) {
+    for read in expected["reads"].as_array().expect("reads") {
+        let [method, path, body, headers] = [0, 1, 2, 3].map(|index| &read["request"][index]);
+        let method = method
+            .as_str()
+            .and_then(|it| it.parse().ok())
+            .expect("a method");
+        let mut request = Request::new(method, path.as_str().expect("a path"))
+            .body(body.as_str().unwrap_or_default().to_owned());
+        for (name, value) in headers.as_object().expect("headers") {
+            let (name, value) = (name.parse().expect("a name"), value.as_str().expect("text"));
+            request = request.header(name, value).expect("a header");
+        }
+        let recorded = &read["answer"];
+        for node in &cluster.nodes {
+            // Groups elect their leaders after the start.
+            let reply = eventually("the read is served", || {
+                let reply = node.http().send(request.clone());
+                if reply.status.is_server_error() {
+                    Err(reply.text())
+                } else {
+                    Ok(reply)
+                }
+            });
+            assert_eq!(reply.status.as_u16(), recorded["status"], "{path}");
+            for (name, value) in recorded["headers"].as_object().expect("headers") {
+                assert_eq!(reply.header(name), value.as_str(), "{name} of {path}");
+            }
+            if reply.status == 200 {
+                let mut found = reply.json().unwrap_or_else(|_| json!(reply.text()));
+                let mut recorded = recorded["body"].clone();
+                remove_estimates(&mut found);
+                remove_estimates(&mut recorded);
+                assert_eq!(found, recorded, "{path} {body}");
+            }
+        }
+    }
+}
+
+/// Removes the counts of `DescribeTable`, which each node refreshes in the background.
+fn remove_estimates(value: &mut Value) {
+    match value {
+        Value::Object(members) => {
+            members.retain(|name, _| name != "ItemCount" && !name.ends_with("SizeBytes"));
+            members.values_mut().for_each(remove_estimates);
+        }
+        Value::Array(elements) => elements.iter_mut().for_each(remove_estimates),
+        _ => {}
+    }
+}
+
+/// Checks that the release's list cursors continue where they did.
+fn cursors_continue(cluster: &Cluster, expected: &Value) {
+    for list in expected["pages"].as_array().expect("lists") {
+        let (mut cursor, mut items) = (list["cursor"].clone(), Vec::new());
+        while let Some(text) = cursor.as_str() {
+            let path = format!("{}&cursor={text}", list["path"].as_str().expect("a path"));
+            let mut page = cluster.at(1).get(&path).is(200).document();
+            items.append(page["items"].as_array_mut().expect("items"));
+            cursor = page["cursor"].take();
+        }
+        assert!(list["rest"] == json!(items), "{} differs", list["path"]);
+    }
+}
+
+/// Checks that strict tables accept writes that depend on the stored versions and states.
+fn strict_writes_continue(cluster: &Cluster, expected: &Value) {
+    let path = "/v1/tables/names/items/n1";
+    let mut reads = expected["reads"].as_array().expect("reads").iter();
+    let read = reads
+        .find(|read| read["request"][1] == path)
+        .expect("it was recorded");
+    let etag = read["answer"]["headers"]["etag"].as_str().expect("an ETag");
+    let update = || with(Request::put(path, "renamed"), "if-match", etag);
+    cluster.at(0).send(update()).is(204);
+    cluster
+        .at(1)
+        .send(update())
+        .refused(412, "precondition_failed");
+    let stock = cluster
+        .at(2)
+        .operate("/v1/tables/stock/items/lamp", json!({"add": -6}));
+    assert_eq!(stock, 70);
+}
+
+#[test]
+fn data_of_0_3_opens_completely() {
+    let _reserved = old_addresses(&THIRD);
+    let (cluster, expected) = moved_in(&THIRD);
+    cluster.start_all();
+    assert_as_stored(&cluster, &expected);
+    reads_match(&cluster, &expected);
+    cursors_continue(&cluster, &expected);
+    repeats_are_known(&cluster, &expected);
+    for node in &cluster.nodes {
+        assert!(node.stop().success(), "node {} exits cleanly", node.name);
+    }
+    cluster.start_all();
+    reads_match(&cluster, &expected);
+    strict_writes_continue(&cluster, &expected);
+    tokens_still_count(&cluster, &expected);
+    operations_go_on(&cluster, &expected);
+    backup_restores(&cluster);
+    assert_untroubled(&cluster);
+    enforce_access(&cluster);
+    keys_allow_what_they_did(&cluster, &expected);
+}
+
+/// Restores a strict table from the release's backup file, with the value from before the last write.
+fn backup_restores(cluster: &Cluster) {
+    let file = cluster.dir().join("released/all.backup");
+    let file = file.to_str().expect("a UTF-8 path");
+    crate::kinfold(
+        cluster,
+        &["restore", file, "--table", "names", "--as", "restored"],
+    );
+    let restored = cluster.at(0).get("/v1/tables/restored/items/n1").is(200);
+    assert_eq!(restored.text(), "user 1");
 }

@@ -1,0 +1,34 @@
+# Runs the checks that decide whether a change can be merged.
+name: pull request
+
+on:
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: pull-request-${{ github.event.pull_request.number }}
+  cancel-in-progress: true
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    container:
+      image: rust:1.95-bookworm
+      # The fault tests create mount and network namespaces; --init reaps the nodes that they kill.
+      options: --privileged --init
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@3d3c42e5aac5ba805825da76410c181273ba90b1 # v7.0.1
+        with:
+          persist-credentials: false
+      - uses: actions/setup-node@820762786026740c76f36085b0efc47a31fe5020 # v7.0.0
+        with:
+          node-version: 24
+          package-manager-cache: false
+      - run: rustup component add clippy rustfmt && rustup target add wasm32-unknown-unknown
+      - run: .ci/run
+        env:
+          # The runner has no binaries of earlier releases, so the rolling upgrades are skipped.
+          KINFOLD_RELEASES: ""

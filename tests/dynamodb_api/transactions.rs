@@ -1,0 +1,79 @@
+//! `TransactWriteItems` and `TransactGetItems`.
+
+use serde_json::{Value, json};
+
+use crate::{Table, call, key, merged, rejected};
+
+/// Enough accounts that they lie in several of the node's four partitions.
+const ACCOUNTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
+
+fn open_accounts(name: &'static str) -> Table {
+    let table = Table::create(name, json!({}));
+    for account in ACCOUNTS {
+        table.put(merged(key(account, 0), json!({"balance": {"N": "10"}})));
+    }
+    table
+}
+
+/// A transaction that takes these amounts from the accounts, unless one would be overdrawn.
+fn withdraw(table: &Table, amounts: [u32; 6]) -> Value {
+    let update = |(account, amount): (&str, u32)| {
+        json!({"Update": table.request(json!({
+            "Key": key(account, 0),
+            "UpdateExpression": "SET balance = balance - :amount",
+            "ConditionExpression": "balance >= :amount",
+            "ExpressionAttributeValues": {":amount": {"N": amount.to_string()}},
+        }))})
+    };
+    let updates: Vec<Value> = ACCOUNTS.into_iter().zip(amounts).map(update).collect();
+    json!({"TransactItems": updates})
+}
+
+fn balances(table: &Table) -> Vec<Value> {
+    let gets =
+        ACCOUNTS.map(|account| json!({"Get": table.request(json!({"Key": key(account, 0)}))}));
+    let read = call("TransactGetItems", json!({"TransactItems": gets}));
+    let responses = read["Responses"].as_array().expect("responses").iter();
+    responses
+        .map(|it| it["Item"]["balance"]["N"].clone())
+        .collect()
+}
+
+#[test]
+fn a_transaction_applies_all_of_its_writes_or_none() {
+    let table = open_accounts("atomic");
+    let overdraft = withdraw(&table, [1, 1, 1, 1, 11, 1]);
+    let cancelled = rejected(
+        "TransactWriteItems",
+        overdraft,
+        "TransactionCanceledException",
+    );
+    assert_eq!(cancelled["CancellationReasons"][0]["Code"], "None");
+    assert_eq!(
+        cancelled["CancellationReasons"][4]["Code"],
+        "ConditionalCheckFailed"
+    );
+    assert_eq!(balances(&table), ["10"; 6]);
+
+    call("TransactWriteItems", withdraw(&table, [1, 2, 3, 4, 5, 6]));
+    assert_eq!(balances(&table), ["9", "8", "7", "6", "5", "4"]);
+}
+
+#[test]
+fn a_client_request_token_deduplicates_a_transaction() {
+    let table = open_accounts("tokens");
+    let request = |amount| {
+        merged(
+            withdraw(&table, [amount; 6]),
+            json!({"ClientRequestToken": "t"}),
+        )
+    };
+    call("TransactWriteItems", request(1));
+    call("TransactWriteItems", request(1));
+    rejected(
+        "TransactWriteItems",
+        request(2),
+        "IdempotentParameterMismatchException",
+    );
+    assert_eq!(balances(&table), ["9"; 6]);
+}

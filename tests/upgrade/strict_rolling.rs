@@ -1,0 +1,170 @@
+//! Strict tables through a rolling upgrade from 0.3 and back.
+//!
+//! In every mixture of releases, clients of all nodes run conditional writes, transactions, index
+//! queries and DynamoDB updates, and a node that lost its disk gets snapshots from the other release.
+
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread;
+
+use serde_json::{Value, json};
+
+use super::release::Release;
+use super::rolling::replace;
+use crate::common::http::with;
+use crate::common::{
+    Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually, item, until,
+};
+use crate::strict::wait_whole;
+
+/// How many rounds the client completes in each mixture: enough to use each node several times.
+const ROUNDS: u64 = 9;
+/// Enough accounts that a transaction spans the groups of several leaders.
+const ACCOUNTS: u64 = 4;
+
+/// Sends a request to one node after another, starting at `first`, until its outcome is known.
+fn retry(cluster: &Cluster, first: u64, request: Request) -> Reply {
+    let mut nodes = (0..3).cycle().skip(first as usize % 3);
+    eventually("a node reports the outcome", || {
+        let node = cluster.at(nodes.next().expect("a cycle is endless"));
+        let reply = node
+            .try_send(request.clone())
+            .map_err(|error| error.to_string())?;
+        match reply.status.as_u16() {
+            500.. => Err(reply.text()),
+            _ => Ok(reply),
+        }
+    })
+}
+
+fn dynamodb(operation: &str, body: Value) -> Request {
+    let request = Request::post("/v1/dynamodb", body.to_string());
+    let request = with(request, "content-type", "application/x-amz-json-1.0");
+    with(
+        request,
+        "x-amz-target",
+        &format!("DynamoDB_20120810.{operation}"),
+    )
+}
+
+fn create_tables(cluster: &Cluster) {
+    let accounts =
+        json!({"consistency": "strict", "history": "1h", "indexes": {"by_round": "/round"}});
+    cluster
+        .at(0)
+        .put("/v1/tables/accounts", accounts.to_string())
+        .is(201);
+    let counters = json!({
+        "TableName": "counters",
+        "BillingMode": "PAY_PER_REQUEST",
+        "AttributeDefinitions": [{"AttributeName": "pk", "AttributeType": "S"}],
+        "KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}],
+    });
+    cluster
+        .at(0)
+        .send(dynamodb("CreateTable", counters))
+        .is(200);
+    cluster.nodes.iter().for_each(wait_whole);
+}
+
+/// Runs one round of requests, which checks that the previous round's writes took effect once.
+fn run_round(cluster: &Cluster, round: u64) {
+    let send = |request| retry(cluster, round, request);
+    let idempotent = |request, what| with(request, "idempotency-key", &format!("{what}-{round}"));
+
+    let path = item("accounts", "register");
+    let put = Request::put(&path, round.to_string());
+    let put = if round == 1 {
+        with(put, "if-none-match", "*")
+    } else {
+        let read = send(Request::get(&path)).is(200);
+        assert_eq!(read.text(), (round - 1).to_string());
+        with(put, "if-match", read.header("etag").expect("an ETag"))
+    };
+    send(idempotent(put, "put")).is(204);
+
+    let puts = (0..ACCOUNTS).map(|account| {
+        let value = json!({"round": round});
+        json!({"put": {"table": "accounts", "partition_key": format!("a{account}"), "value": value}})
+    });
+    let body = json!({"requests": puts.collect::<Vec<_>>()}).to_string();
+    send(idempotent(
+        Request::post("/v1/transaction", body),
+        "transaction",
+    ))
+    .is(200);
+
+    let increment = json!({
+        "TableName": "counters",
+        "Key": {"pk": {"S": "rounds"}},
+        "UpdateExpression": "ADD n :one",
+        "ExpressionAttributeValues": {":one": {"N": "1"}},
+        "ReturnValues": "ALL_NEW",
+    });
+    let invocation = format!("update-{round}");
+    let update = with(
+        dynamodb("UpdateItem", increment),
+        "amz-sdk-invocation-id",
+        &invocation,
+    );
+    let updated = send(update).is(200).document();
+    assert_eq!(updated["Attributes"]["n"]["N"], round.to_string());
+
+    until("the index has this round's accounts", || {
+        let query = Request::get(format!("/v1/tables/accounts/indexes/by_round/{round}"));
+        let page = send(query).is(200).document();
+        page["items"].as_array().map(Vec::len) == Some(ACCOUNTS as usize)
+    });
+}
+
+/// Replaces a node's disk, so that it needs a snapshot of every group.
+fn wipe(cluster: &Cluster, index: usize) {
+    let node = &cluster.nodes[index];
+    assert!(node.stop().success());
+    node.forget();
+    node.start();
+    assert!(cluster.settle(), "another process took the node's port");
+    cluster.nodes.iter().for_each(wait_whole);
+}
+
+#[test]
+fn strict_tables_go_from_0_3_and_back_under_traffic() {
+    let Some(old) = Release::earlier("0.3") else {
+        return;
+    };
+    let new = Release::under_test();
+    let cluster = Cluster::prepare(3, Plan::default());
+    cluster.nodes.iter().for_each(|node| old.takes(node));
+    cluster.start_all();
+    create_tables(&cluster);
+
+    let (rounds, stop) = (AtomicU64::new(0), AtomicBool::new(false));
+    thread::scope(|scope| {
+        let _stop_client = scopeguard::guard((), |()| stop.store(true, Ordering::Relaxed));
+        let client = scope.spawn(|| {
+            while !stop.load(Ordering::Relaxed) {
+                run_round(&cluster, rounds.load(Ordering::Relaxed) + 1);
+                rounds.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        let wait_for_rounds = || {
+            let enough = rounds.load(Ordering::Relaxed) + ROUNDS;
+            until("the client makes progress", || {
+                assert!(!client.is_finished(), "the client failed");
+                rounds.load(Ordering::Relaxed) >= enough
+            });
+        };
+        wait_for_rounds();
+        for release in [&new, &old] {
+            for index in [2, 1, 0] {
+                replace(&cluster, index, release);
+                cluster.nodes.iter().for_each(wait_whole);
+                if index == 2 {
+                    // Both of its peers still run the other release.
+                    wipe(&cluster, index);
+                }
+                wait_for_rounds();
+            }
+        }
+    });
+    assert_untroubled(&cluster);
+}
