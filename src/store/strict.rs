@@ -1,59 +1,24 @@
-//! What both stores do with the log of a strict group: which changes fit it, and what entries do.
+//! The state that both stores keep for a strict group, and the checks that a commit has to pass.
 //!
 //! Promises: a [`Commit`] that does not fit is refused whole, before anything of it is done; an
 //! entry is applied once, and in its place.
 
-use std::sync::Arc;
-
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
-use crate::protocol::strict::derived::Adoptions;
-use crate::protocol::strict::entry::{Command, Dropped, Entry, Index, Members, Term, Write};
-use crate::protocol::strict::request::Version;
-use crate::protocol::strict::storage::{Commit, Copied, Ended, Followings, Lack, State, Vote};
+use crate::protocol::strict::apply::Applied;
+use crate::protocol::strict::entry::{Entry, Index, Members};
+use crate::protocol::strict::storage::{Commit, Copied, Lack, Saved, State, Vote};
 
 /// What a store keeps of a group besides its log, its items and its answers.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Group {
     pub vote: Vote,
-    pub members: Members,
-    /// See `Saved::offset`.
-    pub offset: u64,
-    /// See `Saved::forgotten_us`.
-    pub forgotten_us: u64,
-    pub applied: (Index, Term),
+    /// The replicated state as of the last applied entry.
+    pub state: State,
     /// See `Saved::lack`.
     pub lack: Option<Lack>,
-    /// See `Saved::followed`.
-    pub followed: Followings,
-    /// See `Saved::ended`.
-    pub ended: Ended,
-    /// See `Saved::adopted`.
-    pub adopted: Adoptions,
     /// See `Commit::number`; 0 if the last one is not known. It is not on the disk.
     pub last_commit: u64,
-}
-
-/// What an entry does to a group's rows.
-pub enum Deed<'e> {
-    /// Nothing.
-    Nothing,
-    /// Items change as these writes say, and their answers are kept. The first write has this
-    /// version, and each other one the next.
-    Write(&'e [Arc<Write>], Version),
-    /// These items go, and all notes of their table.
-    Drop(&'e Dropped),
-}
-
-impl<'e> Deed<'e> {
-    /// The writes with their versions.
-    pub fn writes(&self) -> impl Iterator<Item = (&'e Arc<Write>, Version)> + use<'e> {
-        let (writes, first) = match self {
-            Deed::Nothing | Deed::Drop(_) => (&[][..], 0),
-            Deed::Write(writes, first) => (*writes, first.0),
-        };
-        writes.iter().zip((first..).map(Version))
-    }
 }
 
 impl Group {
@@ -62,89 +27,65 @@ impl Group {
         Group {
             // Who joins a group without knowing its members has nothing of it.
             lack: members.voters.is_empty().then_some(Lack::Everything),
-            members,
-            offset,
+            state: State {
+                members,
+                offset,
+                ..State::default()
+            },
             ..Group::default()
         }
     }
 
-    /// The group without its items, as others copy it.
-    pub fn state(&self) -> State {
-        State {
-            members: self.members.clone(),
-            offset: self.offset,
-            forgotten_us: self.forgotten_us,
-            applied: self.applied,
-            followed: self.followed.clone(),
-            ended: self.ended.clone(),
-            adopted: self.adopted.clone(),
+    /// Returns what a starting node needs. `first` is the first index in the log, and `tail` are the
+    /// entries that are not applied yet.
+    pub fn saved(&self, group: Partition, first: Index, tail: Vec<Entry>) -> Saved {
+        let State {
+            members,
+            offset,
+            forgotten_us,
+            applied,
+            followed,
+            ended,
+            adopted,
+        } = self.state.clone();
+        Saved {
+            group,
+            vote: self.vote,
+            members,
+            offset,
+            forgotten_us,
+            applied,
+            tail,
+            first,
+            lack: self.lack.clone(),
+            followed,
+            ended,
+            adopted,
         }
     }
 
     /// Takes over what was copied from another member, but for items and answers.
     pub fn copy(&mut self, copied: &Copied) {
         if let Some((state, _)) = &copied.state {
-            let State {
-                members,
-                offset,
-                forgotten_us,
-                applied,
-                followed,
-                ended,
-                adopted,
-            } = state.clone();
-            (self.members, self.offset) = (members, offset);
-            (self.forgotten_us, self.applied) = (forgotten_us, applied);
-            (self.followed, self.ended, self.adopted) = (followed, ended, adopted);
+            self.state.clone_from(state);
         }
         for (table, first) in &copied.followed {
             // The other member may have forgotten some notes since.
-            let known = self.followed.entry(*table).or_insert(*first);
+            let known = self.state.followed.entry(*table).or_insert(*first);
             *known = (*known).max(*first);
         }
         self.lack.clone_from(&copied.lack);
     }
 
-    /// Takes the next entry, unless it was applied before.
-    pub fn apply<'e>(&mut self, entry: &'e Entry) -> Deed<'e> {
-        if entry.index <= self.applied.0 {
-            return Deed::Nothing;
-        }
-        self.applied = (entry.index, entry.term);
-        match &entry.command {
-            Command::Begin => {}
-            Command::Members(members) => self.members = members.clone(),
-            Command::Forget { before_us } => {
-                self.forgotten_us = self.forgotten_us.max(*before_us);
-            }
-            Command::Write(_) | Command::Together(_) => {
-                let first = Version(entry.index + self.offset);
-                self.offset += entry.command.raises();
-                // All items go, or never came: see `Lack::Everything`.
-                if self.lack != Some(Lack::Everything) {
-                    return Deed::Write(entry.command.writes(), first);
-                }
-            }
-            Command::Adopt(next) => drop(self.adopted.insert(next.derivation.table, next.clone())),
-            Command::Raise { offset } => self.offset = *offset,
-            Command::Follow(table) => {
-                let first = Version(entry.index + self.offset);
-                self.followed.entry(*table).or_insert(first);
-            }
-            Command::Drop(dropped) => {
-                self.followed.remove(&dropped.table);
-                self.adopted.remove(&dropped.table);
-                self.ended.take(dropped);
-                return Deed::Drop(dropped);
-            }
-        }
-        Deed::Nothing
+    /// Applies the next entry, see [`State::apply`].
+    pub fn apply<'e>(&mut self, entry: &'e Entry) -> Applied<'e> {
+        self.state.apply(entry, self.lack.as_ref())
     }
 
     /// Refuses a commit that does not fit the group, whose log ends at `last`. Otherwise the caller
     /// has to make it, or to read the group anew.
     pub fn admit(&mut self, commit: &Commit, last: Index) -> Result<(), StoreError> {
-        let (group, mut applied) = (commit.group, self.applied.0);
+        let (group, mut applied) = (commit.group, self.state.applied.0);
         if commit.follows && commit.number != self.last_commit + 1 {
             let group = group.0;
             return Err(StoreError::Io(format!(

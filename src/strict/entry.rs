@@ -102,7 +102,13 @@ impl Command {
         match self {
             Command::Write(write) => std::slice::from_ref(write),
             Command::Together(writes) => writes,
-            _ => &[],
+            Command::Begin
+            | Command::Members(_)
+            | Command::Forget { .. }
+            | Command::Follow(_)
+            | Command::Raise { .. }
+            | Command::Drop(_)
+            | Command::Adopt(_) => &[],
         }
     }
 

@@ -1,11 +1,54 @@
-//! What stores in memory do with lists and notes of changes: those of tests and of the simulator.
+//! Rows, lists and change records of the in-memory stores that tests and the simulator use.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::entry::{Change, Write};
+use super::apply::Applied;
+use super::entry::{Answer, Change, Write};
 use super::id::{ItemKey, TableId};
-use super::request::{Changed, Followed, Item, Left, Listed, Listing, Version};
+use super::request::{Changed, Followed, Item, Left, Listed, Listing, Name, Version};
 use super::storage::{Fate, Followings, Note};
+
+/// The rows of one group in an in-memory store.
+#[derive(Debug)]
+pub struct Rows<'r> {
+    /// The items.
+    pub items: &'r mut BTreeMap<ItemKey, Item>,
+    /// The deduplication table.
+    pub answers: &'r mut BTreeMap<Name, Answer>,
+    /// The keys of corrupt items. Overwriting or deleting an item repairs it.
+    pub damaged: &'r mut BTreeSet<ItemKey>,
+    /// The change records.
+    pub notes: &'r mut Notes,
+}
+
+impl Rows<'_> {
+    /// Stores the result of an applied entry. `followed` are the tables whose changes are tracked.
+    pub fn store(&mut self, applied: Applied<'_>, followed: &Followings) {
+        if let Applied::Drop(dropped) = applied {
+            for key in &dropped.keys {
+                self.set(key, None);
+            }
+            self.notes.forget(dropped.table);
+        }
+        for (write, version) in applied.writes() {
+            if let Some(item) = write.made(version) {
+                self.set(&write.key, item);
+            }
+            self.notes.take(followed, write, version);
+            if let Some(answer) = write.remembered() {
+                self.answers.insert(answer.name, answer.clone());
+            }
+        }
+    }
+
+    fn set(&mut self, key: &ItemKey, item: Option<Item>) {
+        self.damaged.remove(key);
+        match item {
+            Some(item) => self.items.insert(key.clone(), item),
+            None => self.items.remove(key),
+        };
+    }
+}
 
 /// Reads a list.
 pub fn list(items: &BTreeMap<ItemKey, Item>, listing: &Listing) -> Listed {

@@ -15,13 +15,14 @@
 //! | [`entry`] | what a log holds: members, writes, remembered answers |
 //! | [`request`] | what clients ask of an item, and what they are told |
 //! | [`storage`] | what a node keeps on disk for its groups, and how it asks for that |
+//! | [`apply`] | applies a committed log entry to the state of a group |
 //! | [`raft`] | the agreement of one group, which knows nothing of items |
 //! | [`judge`] | what a request makes of an item's present state |
 //! | `edits` | the same for writes of the DynamoDB API |
 //! | [`transactions`] | writes to items of several groups, all or none |
 //! | [`derived`] | histories and indexes: rows that follow from writes |
 //! | [`groups`] | all groups of a node: it takes clients' requests and peers' messages |
-//! | [`in_memory`] | lists and notes of changes, for stores in memory |
+//! | [`in_memory`] | rows, lists and change records, for in-memory stores |
 //! | [`history`] | for tests and the simulator: whether one order explains what clients saw of an item |
 //!
 //! # Promises
@@ -34,6 +35,7 @@
 //!    Once its answer is forgotten, it is refused instead.
 //! 4. The versions of an item only rise.
 
+pub mod apply;
 pub mod derived;
 mod edits;
 pub mod entry;

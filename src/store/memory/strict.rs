@@ -9,12 +9,12 @@ use bytes::Bytes;
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::{ItemKey, Partition, TableId};
 use crate::protocol::strict::entry::{Answer, Entry, Index};
-use crate::protocol::strict::in_memory::{Notes, list};
+use crate::protocol::strict::in_memory::{Notes, Rows, list};
 use crate::protocol::strict::request::{Item, Listing, Name, Version};
 use crate::protocol::strict::storage::{
-    Commit, Copied, Kept, Mark, Page, Saved, StrictReply, StrictRequest,
+    Commit, Copied, Kept, Mark, Page, StrictReply, StrictRequest,
 };
-use crate::strict::{Deed, Group, size_bytes, unknown};
+use crate::strict::{Group, size_bytes, unknown};
 
 /// Everything that is stored for strict tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -69,12 +69,12 @@ impl Kin {
     /// A part of the items or answers, see `StrictRequest::Page`.
     fn page(&self, from: &Mark, max_bytes: usize) -> Result<Page, StoreError> {
         let mut page = Page {
-            state: self.group.state(),
+            state: self.group.state.clone(),
             items: Vec::new(),
             answers: Vec::new(),
             notes: Vec::new(),
             next: None,
-            until: self.group.applied.0,
+            until: self.group.state.applied.0,
         };
         let mut bytes = 0;
         match from {
@@ -144,8 +144,8 @@ impl Kin {
     }
 
     fn changes(&self, of: (TableId, Option<Version>), most: (u32, u32)) -> StrictReply {
-        let applied = Version(self.group.applied.0 + self.group.offset);
-        let known = (&self.group.followed, applied);
+        let applied = Version(self.group.state.applied.0 + self.group.state.offset);
+        let known = (&self.group.state.followed, applied);
         StrictReply::Changes(self.notes.read(&self.items, known, of, most))
     }
 
@@ -161,35 +161,20 @@ impl Kin {
             self.log.truncate((first.index - self.first) as usize);
             self.log.extend(commit.append.iter().cloned());
         }
+        let mut rows = Rows {
+            items: &mut self.items,
+            answers: &mut self.answers,
+            damaged: &mut self.damaged,
+            notes: &mut self.notes,
+        };
         for entry in &commit.apply {
-            let deed = self.group.apply(entry);
-            if let Deed::Drop(dropped) = deed {
-                for key in &dropped.keys {
-                    self.items.remove(key);
-                    self.damaged.remove(key);
-                }
-                self.notes.forget(dropped.table);
-            }
-            for (write, version) in deed.writes() {
-                let made = write.made(version);
-                if made.is_some() {
-                    self.damaged.remove(&write.key);
-                }
-                match made {
-                    Some(Some(item)) => drop(self.items.insert(write.key.clone(), item)),
-                    Some(None) => drop(self.items.remove(&write.key)),
-                    None => {}
-                }
-                self.notes.take(&self.group.followed, write, version);
-                if let Some(answer) = write.remembered() {
-                    self.answers.insert(answer.name, answer.clone());
-                }
-            }
+            let applied = self.group.apply(entry);
+            rows.store(applied, &self.group.state.followed);
         }
-        let forgotten_us = self.group.forgotten_us;
+        let forgotten_us = self.group.state.forgotten_us;
         self.answers
             .retain(|_, answer| answer.sent_us >= forgotten_us);
-        let trim_before = commit.trim_before.min(self.group.applied.0 + 1);
+        let trim_before = commit.trim_before.min(self.group.state.applied.0 + 1);
         while self.first < trim_before && self.log.pop_front().is_some() {
             self.first += 1;
         }
@@ -217,33 +202,10 @@ impl Strict {
     /// All that a node needs when it starts.
     pub fn kept(&self) -> Kept {
         let groups = self.groups.iter().map(|(partition, kin)| {
-            let Group {
-                vote,
-                members,
-                offset,
-                forgotten_us,
-                applied,
-                lack,
-                followed,
-                ended,
-                adopted,
-                last_commit: _,
-            } = kin.group.clone();
-            let tail = kin.log.iter().filter(|entry| entry.index > applied.0);
-            Saved {
-                group: *partition,
-                vote,
-                members,
-                offset,
-                forgotten_us,
-                applied,
-                tail: tail.map(|entry| Entry::clone(entry)).collect(),
-                first: kin.first,
-                lack,
-                followed,
-                ended,
-                adopted,
-            }
+            let applied = kin.group.state.applied.0;
+            let tail = kin.log.iter().filter(|entry| entry.index > applied);
+            let tail = tail.map(|entry| Entry::clone(entry)).collect();
+            kin.group.saved(*partition, kin.first, tail)
         });
         Kept {
             life: self.life,

@@ -500,11 +500,10 @@ impl Group {
             copying.held_bytes = copying.held.iter().map(|it| raft::size_bytes(it)).sum();
             copying.given = applied;
             self.committed = self.committed.max(applied);
-            self.forgotten_us = page.state.forgotten_us;
+            self.state = page.state.clone();
             self.forgetting_us = page.state.forgotten_us;
-            self.followed = page.state.followed.keys().copied().collect();
-            self.dropping = Dropping::new(page.state.ended.clone());
-            self.deriving = Deriving::new(page.state.adopted.clone());
+            self.dropping = Dropping::default();
+            self.deriving = Deriving::default();
             shell.drops.add(self.id);
             self.overlay = Overlay::new(page.state.offset);
             saved = Some(number);

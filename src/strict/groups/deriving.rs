@@ -29,29 +29,15 @@ const MAX_ROW_BYTES: usize = 8 << 20;
 /// What a group derives.
 #[derive(Debug, Default)]
 pub(super) struct Deriving {
-    /// By the committed entries,
-    pub adopted: Adoptions,
-    /// and by those that this leader has proposed since.
+    /// The derivations that this leader has proposed. They override those in the group's state.
     pub proposed: Adoptions,
 }
 
-impl Deriving {
-    pub fn new(adopted: Adoptions) -> Self {
-        Deriving {
-            adopted,
-            proposed: Adoptions::new(),
-        }
-    }
-
-    /// What the next write of this table goes by.
-    pub fn of(&self, table: TableId) -> Option<&Arc<Adopted>> {
-        let proposed = self.proposed.get(&table);
-        proposed.or_else(|| self.adopted.get(&table))
-    }
-
-    /// Whether letters may lie in the group's outbox.
-    pub fn may_have_letters(&self) -> bool {
-        !self.adopted.is_empty()
+impl Group {
+    /// Returns the derivation that applies to the next write of a table, if it has one.
+    fn derivation(&self, table: TableId) -> Option<&Arc<Adopted>> {
+        let proposed = self.deriving.proposed.get(&table);
+        proposed.or_else(|| self.state.adopted.get(&table))
     }
 }
 
@@ -87,9 +73,9 @@ impl Group {
         let Some(wished) = shell.wished.get(&table) else {
             return true;
         };
-        let known = self.deriving.of(table).map(Arc::as_ref);
+        let known = self.derivation(table).map(Arc::as_ref);
         let is_known = known.is_some_and(|known| known.derivation.revision >= wished.revision);
-        if is_known || self.dropping.has(table) {
+        if is_known || self.is_dropped(table) {
             return true;
         }
         let adopted = Adopted::after(known, wished.clone());
@@ -115,7 +101,7 @@ impl Group {
         write: &Write,
         before: Option<&Item>,
     ) -> Result<Vec<Arc<Write>>, Refusal> {
-        let adopted = self.deriving.of(write.key.table());
+        let adopted = self.derivation(write.key.table());
         if adopted.is_none() && !matches!(ask, Ask::Chore(_)) {
             return Ok(Vec::new());
         }
@@ -127,7 +113,7 @@ impl Group {
         };
         match (chore, adopted) {
             (Some(Chore::Deliver { letters, .. }), _) => {
-                rows.take(before, letters, |entry| !self.dropping.has(entry.table()));
+                rows.take(before, letters, |entry| !self.is_dropped(entry.table()));
             }
             (Some(Chore::Mend { index, stale }), Some(adopted)) => {
                 if let Some(index) = adopted.derivation.index(*index) {
@@ -160,7 +146,7 @@ impl Group {
         let first = self.next_version().0;
         let mut rows = Rows::new(Version(first + writes.len() as u64), shell.time_us);
         for ((write, before), version) in writes.iter().zip(met).zip(first..) {
-            let Some(adopted) = self.deriving.of(write.key.table()) else {
+            let Some(adopted) = self.derivation(write.key.table()) else {
                 continue;
             };
             let written = Written {
@@ -201,7 +187,7 @@ impl Group {
             Chore::Mend { .. } | Chore::Deliver { .. } => return Some(served),
             Chore::Adopt { built } => self.adopt(shell, table) && self.finish(shell, table, *built),
             Chore::Remove { keys, revision } => {
-                let adopted = self.deriving.of(table);
+                let adopted = self.derivation(table);
                 let is_old = adopted.is_some_and(|it| it.derivation.revision > *revision);
                 is_old || self.remove(shell, keys)
             }
@@ -210,7 +196,7 @@ impl Group {
             self.park(shell, served);
             return None;
         }
-        let adopted = self.deriving.of(table);
+        let adopted = self.derivation(table);
         let built = adopted.iter().flat_map(|adopted| &adopted.built);
         // What is committed stays true, so nobody has to confirm that this member still leads.
         let ready = Ready {
@@ -226,7 +212,7 @@ impl Group {
 
     /// Logs that an index has entries for all items of the group.
     fn finish(&mut self, shell: &Shell, table: TableId, index: Option<Shelf>) -> bool {
-        let (Some(adopted), Some(index)) = (self.deriving.of(table), index) else {
+        let (Some(adopted), Some(index)) = (self.derivation(table), index) else {
             return true;
         };
         let mut adopted = Adopted::clone(adopted);

@@ -36,8 +36,6 @@ const LOOK_MS: u64 = 1_000;
 /// What a group knows of deleted tables.
 #[derive(Debug, Default)]
 pub(super) struct Dropping {
-    /// By the committed entries.
-    pub ended: Ended,
     /// The tables of which this leader has logged the end.
     proposed: BTreeSet<TableId>,
     /// The entry of the last step. The next one begins when the store has applied it.
@@ -45,18 +43,6 @@ pub(super) struct Dropping {
 }
 
 impl Dropping {
-    pub fn new(ended: Ended) -> Self {
-        Dropping {
-            ended,
-            ..Dropping::default()
-        }
-    }
-
-    /// Whether the table was deleted.
-    pub fn has(&self, table: TableId) -> bool {
-        self.ended.has(table) || self.proposed.contains(&table)
-    }
-
     /// Another member leads, or none: what was under way may not happen.
     pub fn follow(&mut self) {
         self.proposed.clear();
@@ -106,6 +92,11 @@ fn has_rest(ended: &Ended, forgotten_us: u64) -> bool {
 }
 
 impl Group {
+    /// Returns true if a committed or proposed entry drops the table.
+    pub(super) fn is_dropped(&self, table: TableId) -> bool {
+        self.state.ended.has(table) || self.dropping.proposed.contains(&table)
+    }
+
     /// The table of this request's key was deleted.
     pub(super) fn drop_table(&mut self, shell: &mut Shell, served: Served) {
         let table = served.request.key.table();
@@ -216,17 +207,17 @@ impl Group {
             Ask::Drop => false,
             Ask::Transact(transaction) => {
                 let mut parts = transaction.parts.iter();
-                parts.any(|part| self.dropping.has(part.key.table()))
+                parts.any(|part| self.is_dropped(part.key.table()))
             }
-            _ => self.dropping.has(request.key.table()),
+            _ => self.is_dropped(request.key.table()),
         }
     }
 
     /// Goes on with what is left of deleted tables, if this member leads. Returns whether it is busy
     /// with items; none if nothing is left.
     fn go_on_dropping(&mut self, shell: &mut Shell) -> Option<bool> {
-        let ended = &self.dropping.ended;
-        if !has_rest(ended, self.forgotten_us) {
+        let ended = &self.state.ended;
+        if !has_rest(ended, self.state.forgotten_us) {
             return None;
         }
         let (rest, last_us) = (ended.unfinished(), ended.last_us());

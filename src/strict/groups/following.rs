@@ -27,7 +27,7 @@ impl Group {
             return;
         };
         let table = served.request.key.table();
-        if !self.followed.contains(&table) {
+        if !self.state.followed.contains_key(&table) {
             return self.begin_notes(shell, served, table);
         }
         let now = self.overlay.version(self.committed);

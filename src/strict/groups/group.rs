@@ -1,13 +1,13 @@
 //! One group, as one of its members: carries out what the agreement asks for.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::super::entry::{Command, Entry, Index, Member, Members, Term};
-use super::super::id::{ItemKey, NodeId, Partition, TableId};
+use super::super::id::{ItemKey, NodeId, Partition};
 use super::super::raft::{self, Deed, Raft};
 use super::super::request::Version;
-use super::super::storage::{Ended, Followings, Lack, Saved, StrictRequest};
+use super::super::storage::{Ended, Followings, Lack, Saved, State, StrictRequest};
 use super::Reply;
 use super::audit::Comparison;
 use super::claims::Claims;
@@ -47,10 +47,9 @@ pub(super) struct Group {
     pub proposed: Index,
     /// Whether it is the leader, and may serve unless it is just giving that up.
     pub leads: bool,
-    /// Answers to what was first sent before this time are forgotten, in microseconds since the
-    /// Unix epoch: by the entries that are committed,
-    pub forgotten_us: u64,
-    /// and by those that this leader proposed.
+    /// The replicated state as of the last committed entry.
+    pub state: State,
+    /// Like [`State::forgotten_us`], but including the entries that this leader has proposed.
     pub forgetting_us: u64,
     pub remembered: Remembered,
     pub used_ms: u64,
@@ -81,8 +80,6 @@ pub(super) struct Group {
     pub lame_ms: Option<u64>,
     /// Whether this member lets go of the group, and must not say anything more.
     pub leaves: bool,
-    /// The tables whose changes the group notes.
-    pub followed: BTreeSet<TableId>,
     pub claims: Claims,
     /// Transactions whose items are being read, by the numbers of their first reads.
     pub gathering: BTreeMap<u64, Gathering>,
@@ -109,7 +106,7 @@ impl Group {
             committed: saved.applied.0,
             proposed: 0,
             leads: false,
-            forgotten_us: saved.forgotten_us,
+            state: saved.state(),
             forgetting_us: saved.forgotten_us,
             remembered: Remembered::since(saved.forgotten_us),
             used_ms: shell.now_ms(),
@@ -128,11 +125,10 @@ impl Group {
             comparison: None,
             lame_ms: None,
             leaves: false,
-            followed: saved.followed.keys().copied().collect(),
             claims: Claims::default(),
             gathering: BTreeMap::new(),
-            dropping: Dropping::new(saved.ended.clone()),
-            deriving: Deriving::new(saved.adopted.clone()),
+            dropping: Dropping::default(),
+            deriving: Deriving::default(),
             post: Post::default(),
         }
     }
@@ -254,6 +250,8 @@ impl Group {
             if let Some(mending) = &mut self.mending {
                 mending.on_committed(&entry.command);
             }
+            self.state.apply(entry, None);
+            // The rest updates only volatile state: caches and scheduled work.
             match &entry.command {
                 Command::Write(_) | Command::Together(_) => {
                     shell.written_ms = Some(shell.now_ms());
@@ -264,27 +262,16 @@ impl Group {
                     self.overlay.grow(entry.index, entry.command.raises());
                 }
                 Command::Forget { before_us } => {
-                    self.forgotten_us = self.forgotten_us.max(*before_us);
                     self.forgetting_us = self.forgetting_us.max(*before_us);
                     self.remembered.forget(*before_us);
                 }
                 Command::Members(_) => shell.compare_members = true,
-                Command::Follow(table) => {
-                    self.followed.insert(*table);
-                }
                 Command::Raise { offset } => self.overlay.raise(entry.index, *offset),
                 Command::Drop(dropped) => {
-                    self.followed.remove(&dropped.table);
-                    self.deriving.adopted.remove(&dropped.table);
                     shell.wished.remove(&dropped.table);
-                    self.dropping.ended.take(dropped);
                     shell.drops.add(self.id);
                 }
-                Command::Adopt(adopted) => {
-                    let table = adopted.derivation.table;
-                    self.deriving.adopted.insert(table, adopted.clone());
-                }
-                Command::Begin => {}
+                Command::Begin | Command::Follow(_) | Command::Adopt(_) => {}
             }
         }
         self.overlay.commit(&entries);
@@ -318,7 +305,8 @@ impl Group {
         self.voucher = None;
         self.dropping.follow();
         self.post = Post::default();
-        if self.deriving.may_have_letters() {
+        // Only a group that derives rows can have outbox records.
+        if !self.state.adopted.is_empty() {
             self.post.on_letters(shell.now_ms());
         }
         // A member that lacked items may give the leadership back to a node that stops.
@@ -328,7 +316,7 @@ impl Group {
             self.waits.renew();
         } else {
             self.leads = true;
-            self.forgetting_us = self.forgotten_us;
+            self.forgetting_us = self.state.forgotten_us;
             self.overlay.lead();
             self.steady.lead(shell.now_ms());
         }

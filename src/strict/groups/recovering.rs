@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Command, Index, Member, Members, Term};
+use super::super::entry::{Index, Member, Members, Term};
 use super::super::id::{NodeId, Partition};
 use super::super::judge::AHEAD_US;
 use super::super::request::Version;
@@ -163,33 +163,22 @@ impl Renewal {
                 ..Group::founded(saved.group, Members::default(), 0)
             };
         }
-        let forgotten_us = saved.tail.iter().map(|entry| match entry.command {
-            Command::Forget { before_us } => before_us,
-            _ => 0,
-        });
-        let (mut ended, mut adopted) = (saved.ended.clone(), saved.adopted.clone());
+        let mut state = saved.state();
         for entry in &saved.tail {
-            match &entry.command {
-                Command::Drop(dropped) => {
-                    ended.take(dropped);
-                    adopted.remove(&dropped.table);
-                }
-                Command::Adopt(next) => drop(adopted.insert(next.derivation.table, next.clone())),
-                _ => {}
-            }
+            state.apply(entry, saved.lack.as_ref());
         }
         let members = Members {
             voters: vec![me],
             ..Members::default()
         };
         Saved {
-            ended,
-            adopted,
+            ended: state.ended,
+            adopted: state.adopted,
             vote: Vote {
                 term: saved.vote.term.max(anew.since.1),
                 given_to: None,
             },
-            forgotten_us: forgotten_us.fold(saved.forgotten_us, u64::max),
+            forgotten_us: state.forgotten_us,
             applied: anew.since,
             first: anew.since.0 + 1,
             ..Group::founded(saved.group, members, anew.offset)

@@ -316,10 +316,6 @@ impl Log {
 
 /// About how much memory an entry takes.
 pub fn bytes(entry: &Entry) -> usize {
-    let value = match &entry.command {
-        Command::Write(write) => write.change.value_bytes(),
-        Command::Together(writes) => writes.iter().map(|it| it.change.value_bytes()).sum(),
-        _ => 0,
-    };
-    ENTRY_BYTES + value
+    let writes = entry.command.writes().iter();
+    ENTRY_BYTES + writes.map(|it| it.change.value_bytes()).sum::<usize>()
 }

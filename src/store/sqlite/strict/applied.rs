@@ -38,8 +38,8 @@ impl Reached {
     /// How far this group has come.
     pub fn of(group: &Group) -> Self {
         Reached {
-            entry: group.applied,
-            offset: group.offset,
+            entry: group.state.applied,
+            offset: group.state.offset,
         }
     }
 }

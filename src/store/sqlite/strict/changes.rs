@@ -19,13 +19,14 @@ use super::notes;
 use crate::protocol::changes::Retention;
 use crate::protocol::effect::{StoreError, StoreReply, Stored};
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::strict::entry::{Answer, Change, Command, Entry, Members, Write};
+use crate::protocol::strict::apply;
+use crate::protocol::strict::entry::{Answer, Change, Entry, Members, Write};
 use crate::protocol::strict::request::{Item, Version};
 use crate::protocol::strict::storage::{Commit, Copied, Kept, Note, StrictReply};
 use crate::sqlite::Shared;
 use crate::sqlite::unfiled::{Entry as Unfiling, Unfiled};
 use crate::sqlite::writing::tools::Tools;
-use crate::strict::{Deed, Group, size_bytes, unknown};
+use crate::strict::{Group, size_bytes, unknown};
 
 /// A change for the writer of a strict file.
 pub enum StrictChange {
@@ -132,7 +133,7 @@ impl Groups {
             return None;
         };
         let group = &self.logs.groups.get(&group)?.group;
-        group.followed.get(&write.key.table())?;
+        group.state.followed.get(&write.key.table())?;
         Some(Note::of(write, *at))
     }
 
@@ -145,7 +146,7 @@ impl Groups {
     pub fn remember_since(&self) -> Vec<(Partition, u64)> {
         let groups = self.logs.groups.iter();
         groups
-            .map(|(group, kin)| (*group, kin.group.forgotten_us))
+            .map(|(group, kin)| (*group, kin.group.state.forgotten_us))
             .collect()
     }
 
@@ -292,28 +293,20 @@ impl Applied {
         let partition = commit.group;
         let mut is_unsettled = commit.vote.is_some() || commit.copied.is_some();
         group.vote = commit.vote.unwrap_or(group.vote);
-        let forgotten_us = group.forgotten_us;
+        let forgotten_us = group.state.forgotten_us;
         if let Some(copied) = &commit.copied {
             group.copy(copied);
             self.copy(partition, copied);
         }
         for entry in &commit.apply {
-            is_unsettled |= matches!(
-                entry.command,
-                Command::Members(_)
-                    | Command::Forget { .. }
-                    | Command::Follow(_)
-                    | Command::Raise { .. }
-                    | Command::Drop(_)
-                    | Command::Adopt(_)
-            );
-            let deed = group.apply(entry);
-            if let Deed::Drop(dropped) = deed {
+            let applied = group.apply(entry);
+            is_unsettled |= applied.changes_metadata();
+            if let apply::Applied::Drop(dropped) = applied {
                 let gone = dropped.keys.iter();
                 let gone = gone.map(|key| ((partition, key.clone()), Fate::Gone));
                 self.items.extend(gone);
             }
-            for (write, version) in deed.writes() {
+            for (write, version) in applied.writes() {
                 if !matches!(write.change, Change::Keep) {
                     let item = (partition, write.key.clone());
                     let fate = Fate::Written(write.clone(), version);
@@ -324,8 +317,9 @@ impl Applied {
                     .extend(answer.map(|answer| (partition, answer)));
             }
         }
-        if group.forgotten_us != forgotten_us {
-            self.remember_since.push((partition, group.forgotten_us));
+        if group.state.forgotten_us != forgotten_us {
+            self.remember_since
+                .push((partition, group.state.forgotten_us));
         }
         if !commit.apply.is_empty() || commit.copied.is_some() {
             self.moved.push((partition, Reached::of(group)));

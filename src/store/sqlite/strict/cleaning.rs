@@ -77,7 +77,7 @@ fn forget_notes(
         let group = u32::try_from(partition).ok().map(Partition);
         let kin = group.and_then(|group| logs.groups.get(&group));
         let table_id = TableId(i64::cast_unsigned(table));
-        if kin.is_none_or(|kin| !kin.group.followed.contains_key(&table_id)) {
+        if kin.is_none_or(|kin| !kin.group.state.followed.contains_key(&table_id)) {
             let mut delete = connection.prepare_cached(
                 "DELETE FROM notes WHERE table_id = ?1 AND partition = ?2 AND at IN (
                      SELECT at FROM notes WHERE table_id = ?1 AND partition = ?2 LIMIT ?3)",

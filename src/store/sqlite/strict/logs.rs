@@ -25,7 +25,7 @@ use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
 use crate::protocol::strict::derived::Adoptions;
 use crate::protocol::strict::entry::{Entry, Index, Members, Term};
-use crate::protocol::strict::storage::{Ended, Followings, Kept, Lack, Saved, State, Vote};
+use crate::protocol::strict::storage::{Ended, Followings, Kept, Lack, State, Vote};
 use crate::row::Damage;
 use crate::sqlite::writing::tools::Statements;
 use crate::strict::Group;
@@ -90,7 +90,7 @@ pub struct Kin {
 impl Kin {
     fn founded(group: Group) -> Self {
         Kin {
-            first: group.applied.0 + 1,
+            first: group.state.applied.0 + 1,
             group,
             ids: VecDeque::new(),
         }
@@ -160,16 +160,19 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
             }
         };
         let (applied, offset) = settled.with(logs.progress.of(group));
-        let kin = Kin::founded(Group {
-            vote: settled.vote,
+        let state = State {
             members: settled.members,
             offset,
             forgotten_us: settled.forgotten_us,
             applied,
-            lack: settled.lack,
             followed: settled.followed,
             ended: settled.ended,
             adopted: settled.adopted,
+        };
+        let kin = Kin::founded(Group {
+            vote: settled.vote,
+            state,
+            lack: settled.lack,
             last_commit: 0,
         });
         logs.groups.insert(group, kin);
@@ -186,7 +189,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
         if kin.ids.is_empty() {
             kin.first = index;
         }
-        if index != kin.last() + 1 || kin.first > kin.group.applied.0 + 1 {
+        if index != kin.last() + 1 || kin.first > kin.group.state.applied.0 + 1 {
             return Ok(Err(no_log(group, kin.last() + 1)));
         }
         kin.ids.push_back(id);
@@ -195,7 +198,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
     let short = logs
         .groups
         .iter()
-        .find(|(_, kin)| kin.last() < kin.group.applied.0);
+        .find(|(_, kin)| kin.last() < kin.group.state.applied.0);
     if let Some((group, kin)) = short {
         return Ok(Err(no_log(*group, kin.last() + 1)));
     }
@@ -278,14 +281,17 @@ impl Logs {
     ) -> rusqlite::Result<()> {
         let Group {
             vote,
-            members,
-            offset,
-            forgotten_us,
-            applied: _,
+            state:
+                State {
+                    members,
+                    offset,
+                    forgotten_us,
+                    applied: _,
+                    followed,
+                    ended,
+                    adopted,
+                },
             lack,
-            followed,
-            ended,
-            adopted,
             last_commit: _,
         } = self.groups[&group].group.clone();
         let settled = Settled {
@@ -311,13 +317,13 @@ impl Logs {
         if self
             .groups
             .values()
-            .any(|kin| kin.group.members.voters.len() == 1)
+            .any(|kin| kin.group.state.members.voters.len() == 1)
         {
             return Ok(false);
         }
         for kin in self.groups.values_mut() {
             let until = match &kin.group.lack {
-                None => kin.group.applied.0,
+                None => kin.group.state.applied.0,
                 Some(Lack::Entries { until }) => *until,
                 Some(_) => continue,
             };
@@ -395,7 +401,7 @@ impl Logs {
     ) -> rusqlite::Result<()> {
         self.released_bytes += bytes;
         if let Some(kin) = self.groups.get_mut(&group) {
-            let before = before.min(kin.group.applied.0 + 1);
+            let before = before.min(kin.group.state.applied.0 + 1);
             let count = before.saturating_sub(kin.first) as usize;
             self.released.extend(kin.ids.drain(..count));
             kin.first += count as Index;
@@ -518,26 +524,12 @@ impl Logs {
         };
         let mut groups = Vec::new();
         for (partition, kin) in &self.groups {
-            let group = kin.group.clone();
-            let after = group.applied.0 + 1;
+            let after = kin.group.state.applied.0 + 1;
             let tail = match self.read(connection, *partition, after, usize::MAX)? {
                 Ok(tail) => tail,
                 Err(error) => return Ok(Err(error)),
             };
-            groups.push(Saved {
-                group: *partition,
-                vote: group.vote,
-                members: group.members,
-                offset: group.offset,
-                forgotten_us: group.forgotten_us,
-                applied: group.applied,
-                tail,
-                first: kin.first,
-                lack: group.lack,
-                followed: group.followed,
-                ended: group.ended,
-                adopted: group.adopted,
-            });
+            groups.push(kin.group.saved(*partition, kin.first, tail));
         }
         Ok(Ok(Kept {
             life,

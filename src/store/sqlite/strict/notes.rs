@@ -154,7 +154,7 @@ pub fn age(
     retention: &Retention,
 ) -> rusqlite::Result<()> {
     let groups = logs.groups.range(Partition(*next)..);
-    let noting = groups.filter(|(_, kin)| !kin.group.followed.is_empty());
+    let noting = groups.filter(|(_, kin)| !kin.group.state.followed.is_empty());
     let due: Vec<Partition> = noting.map(|(group, _)| *group).take(GROUPS).collect();
     *next = match due.last() {
         Some(last) if due.len() == GROUPS => last.0 + 1,
@@ -165,7 +165,7 @@ pub fn age(
             continue;
         };
         let mut has_forgotten = false;
-        for (table, first) in &mut kin.group.followed {
+        for (table, first) in &mut kin.group.state.followed {
             let kept = retention.tables.iter().find(|(kept, _)| kept == table);
             let for_us = kept.map_or(LONGEST_US, |(_, for_us)| *for_us);
             let before_us = retention.now_us.saturating_sub(for_us);

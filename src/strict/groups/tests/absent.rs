@@ -106,7 +106,7 @@ fn writes_go_on_without_two_of_five_nodes() {
     write_all(&mut world, 4);
     let copy = &world.nodes[keeper].store.groups[&Partition(0)];
     assert!(
-        copy.items.is_empty() && copy.applied.0 > 0,
+        copy.items.is_empty() && copy.state.applied.0 > 0,
         "it has the log alone"
     );
 
@@ -150,7 +150,7 @@ fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     let keeper = members(&world).logs[0].node.0 as usize - 1;
     world.crash(keeper);
     let kept = &world.nodes[keeper].store.groups[&Partition(0)];
-    assert_eq!(kept.members.voters, []);
+    assert_eq!(kept.state.members.voters, []);
     world.run_until(world.now_ms + 200);
     world.crash(0);
     world.start(keeper);
@@ -197,7 +197,7 @@ fn a_node_that_has_let_go_of_its_members_asks_for_them() {
     world.crash(2);
     let copy = world.nodes[2].store.groups.get_mut(&Partition(0));
     let copy = copy.expect("it is a member");
-    (copy.members, copy.lack) = (Members::default(), Some(Lack::Everything));
+    (copy.state.members, copy.lack) = (Members::default(), Some(Lack::Everything));
     world.start(2);
     write_all(&mut world, 0);
     assert_eq!(world.nodes[2].store.groups[&Partition(0)].lack, None);

@@ -47,7 +47,7 @@ fn judge(mut world: World, seed: u64) -> Result<World, String> {
             .iter()
             .flat_map(|node| node.store.groups.values());
         let mut items = copies
-            .filter(|copy| copy.applied.0 > 0 && copy.lack.is_none())
+            .filter(|copy| copy.state.applied.0 > 0 && copy.lack.is_none())
             .filter_map(|copy| copy.items.get(&key(*number)));
         let first = items.next();
         first.is_some_and(|first| items.any(|item| item != first))

@@ -54,7 +54,7 @@ impl World {
             let mut running = groups.map(|(it, group)| (*it, group.raft.members()));
             let mut stored = other.store.groups.iter();
             running.all(|(partition, members)| is_safe(partition, members))
-                && stored.all(|(partition, copy)| is_safe(*partition, &copy.members))
+                && stored.all(|(partition, copy)| is_safe(*partition, &copy.state.members))
         })
     }
 
@@ -90,12 +90,12 @@ impl World {
             let mut first = None;
             for (node, it) in self.nodes.iter().enumerate() {
                 let copy = it.store.groups.get(&group);
-                let copy = copy.filter(|copy| !copy.members.voters.is_empty());
+                let copy = copy.filter(|copy| !copy.state.members.voters.is_empty());
                 if copy.is_some() != owners.contains(&id(node)) {
                     return Err(format!("node {node} and partition {partition}: {copy:?}"));
                 }
                 let Some(copy) = copy else { continue };
-                let same = (copy.applied, &copy.items, &copy.answers, &copy.lack);
+                let same = (copy.state.applied, &copy.items, &copy.answers, &copy.lack);
                 if *first.get_or_insert(same) != same {
                     return Err(format!("partition {partition} differs on node {node}"));
                 }

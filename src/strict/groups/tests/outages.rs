@@ -338,7 +338,7 @@ fn a_full_disk_of_one_node_stops_nobody() {
     let seen = ask(&mut world, 0, &Ask::GetStale, 1_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"third")));
     let copy = |node: usize| &world.nodes[node].store.groups[&Partition(0)];
-    assert_eq!(copy(0).applied, copy(1).applied);
+    assert_eq!(copy(0).state.applied, copy(1).state.applied);
     assert_eq!(copy(0).answers, copy(1).answers);
 }
 

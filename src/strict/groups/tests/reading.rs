@@ -257,7 +257,7 @@ fn follow(plan: Plan, seed: u64) {
             .filter_map(|node| node.store.groups.get(&partition));
         let newest = copies
             .filter(|copy| copy.lack.is_none())
-            .max_by_key(|copy| copy.applied)
+            .max_by_key(|copy| copy.state.applied)
             .expect("there is one");
         let known = reader.known.get(&key(number)).map(|changed| &changed.left);
         let told = match known {

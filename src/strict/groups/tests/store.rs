@@ -7,14 +7,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::super::super::derived::Adoptions;
-use super::super::super::entry::{Answer, Command, Entry, Index, Members, Term, Write};
+use super::super::super::entry::{Answer, Entry, Index, Term};
 use super::super::super::id::{ItemKey, Partition};
-use super::super::super::in_memory::{Notes, list};
+use super::super::super::in_memory::{Notes, Rows, list};
 use super::super::super::request::{Item, Name, Version};
 use super::super::super::storage::{
-    Commit, Copied, Ended, Followings, Kept, Lack, Mark, Page, Saved, State, StrictReply,
-    StrictRequest, Vote,
+    Commit, Copied, Kept, Lack, Mark, Page, Saved, State, StrictReply, StrictRequest, Vote,
 };
 use super::dice::Dice;
 
@@ -22,19 +20,13 @@ use super::dice::Dice;
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Copy {
     vote: Vote,
-    pub members: Members,
-    offset: u64,
-    forgotten_us: u64,
-    pub applied: (Index, Term),
+    pub state: State,
     log: BTreeMap<Index, Arc<Entry>>,
     pub items: BTreeMap<ItemKey, Item>,
     pub answers: BTreeMap<Name, Answer>,
     pub lack: Option<Lack>,
-    followed: Followings,
     /// Items whose rows cannot be read.
     pub damaged: BTreeSet<ItemKey>,
-    ended: Ended,
-    pub adopted: Adoptions,
     pub notes: Notes,
 }
 
@@ -132,8 +124,11 @@ impl Store {
                 for (group, members) in groups {
                     self.groups.entry(group).or_insert_with(|| Copy {
                         lack: members.voters.is_empty().then_some(Lack::Everything),
-                        members,
-                        offset,
+                        state: State {
+                            members,
+                            offset,
+                            ..State::default()
+                        },
                         ..Copy::default()
                     });
                 }
@@ -148,9 +143,8 @@ impl Store {
                     return Err("the commit before this one failed".into());
                 }
                 // All of a commit is done, or nothing.
-                let mut after = copy.clone();
-                after.commit(commit)?;
-                *copy = after;
+                copy.check(&commit)?;
+                copy.commit(commit);
                 if number != 0 {
                     *last = number;
                 }
@@ -238,10 +232,10 @@ impl Store {
                 max_bytes,
             } => {
                 let copy = self.groups.get(group).ok_or("there is no such group")?;
-                let applied = Version(copy.applied.0 + copy.offset);
+                let applied = Version(copy.state.applied.0 + copy.state.offset);
                 let changes = copy.notes.read(
                     &copy.items,
-                    (&copy.followed, applied),
+                    (&copy.state.followed, applied),
                     (*table, *after),
                     (*limit, *max_bytes),
                 );
@@ -257,8 +251,8 @@ impl Copy {
     pub fn outcome(&self) -> ((Term, Index), BTreeMap<ItemKey, Bytes>) {
         let mut after = self.clone();
         let log = std::mem::take(&mut after.log);
-        let mut last = (self.applied.1, self.applied.0);
-        for (index, entry) in log.range(self.applied.0 + 1..) {
+        let mut last = (self.state.applied.1, self.state.applied.0);
+        for (index, entry) in log.range(self.state.applied.0 + 1..) {
             last = (entry.term, *index);
             after.apply(entry);
         }
@@ -267,45 +261,37 @@ impl Copy {
     }
 
     fn saved(&self, group: Partition) -> Saved {
-        let tail = self.log.range(self.applied.0 + 1..);
+        let tail = self.log.range(self.state.applied.0 + 1..);
         Saved {
             group,
             vote: self.vote,
-            members: self.members.clone(),
-            offset: self.offset,
-            forgotten_us: self.forgotten_us,
-            applied: self.applied,
+            members: self.state.members.clone(),
+            offset: self.state.offset,
+            forgotten_us: self.state.forgotten_us,
+            applied: self.state.applied,
             tail: tail.map(|(_, entry)| (**entry).clone()).collect(),
             first: self
                 .log
                 .keys()
                 .next()
                 .copied()
-                .unwrap_or(self.applied.0 + 1),
+                .unwrap_or(self.state.applied.0 + 1),
             lack: self.lack.clone(),
-            followed: self.followed.clone(),
-            ended: self.ended.clone(),
-            adopted: self.adopted.clone(),
+            followed: self.state.followed.clone(),
+            ended: self.state.ended.clone(),
+            adopted: self.state.adopted.clone(),
         }
     }
 
     /// A page has one item, or some answers. Each life of a store has these in an order of its own.
     fn page(&self, from: &Mark, life: u64) -> Page {
         let mut page = Page {
-            state: State {
-                members: self.members.clone(),
-                offset: self.offset,
-                forgotten_us: self.forgotten_us,
-                applied: self.applied,
-                followed: self.followed.clone(),
-                ended: self.ended.clone(),
-                adopted: self.adopted.clone(),
-            },
+            state: self.state.clone(),
             items: Vec::new(),
             answers: Vec::new(),
             notes: Vec::new(),
             next: None,
-            until: self.applied.0,
+            until: self.state.applied.0,
         };
         match from {
             Mark::Items { after } => {
@@ -339,21 +325,14 @@ impl Copy {
         page
     }
 
-    fn copy(&mut self, copied: Copied) -> Result<(), String> {
+    fn copy(&mut self, copied: Copied) {
         if let Some((state, keeps)) = copied.state {
-            let index = state.applied.0;
-            if index < self.applied.0 {
-                return Err("the group would go back".into());
-            }
-            self.log.retain(|at, _| keeps && *at > index);
-            (self.members, self.offset) = (state.members, state.offset);
-            (self.forgotten_us, self.applied) = (state.forgotten_us, state.applied);
+            self.log.retain(|at, _| keeps && *at > state.applied.0);
             self.notes = Notes::default();
-            self.adopted = state.adopted;
-            (self.followed, self.ended) = (state.followed, state.ended);
+            self.state = state;
         }
         for (table, since) in copied.followed {
-            let known = self.followed.entry(table).or_insert(since);
+            let known = self.state.followed.entry(table).or_insert(since);
             *known = since.max(*known);
         }
         self.notes.copy(copied.notes);
@@ -367,94 +346,74 @@ impl Copy {
         let answers = copied.answers.into_iter();
         self.answers
             .extend(answers.map(|answer| (answer.name, answer)));
-        let forgotten_us = self.forgotten_us;
-        self.answers
-            .retain(|_, answer| answer.sent_us >= forgotten_us);
         self.lack = copied.lack;
+    }
+
+    /// Rejects a commit that does not fit the log. Commits are atomic, so this runs before any change.
+    fn check(&self, commit: &Commit) -> Result<(), String> {
+        let mut applied = self.state.applied.0;
+        let mut last = self.log.keys().next_back().copied().unwrap_or(applied);
+        if let Some((state, keeps)) = commit.copied.as_ref().and_then(|it| it.state.as_ref()) {
+            if state.applied.0 < applied {
+                return Err("the group would go back".into());
+            }
+            applied = state.applied.0;
+            last = if *keeps { last.max(applied) } else { applied };
+        }
+        if commit
+            .append
+            .first()
+            .is_some_and(|first| first.index > last + 1)
+        {
+            return Err("the log would have a gap".into());
+        }
+        let new = commit.apply.iter().filter(|entry| entry.index > applied);
+        if new
+            .zip(applied + 1..)
+            .any(|(entry, next)| entry.index != next)
+        {
+            return Err("an entry was left out".into());
+        }
         Ok(())
     }
 
-    fn commit(&mut self, commit: Commit) -> Result<(), String> {
+    fn commit(&mut self, commit: Commit) {
         if let Some(copied) = commit.copied {
-            self.copy(*copied)?;
+            self.copy(*copied);
         }
         self.vote = commit.vote.unwrap_or(self.vote);
         if let Some(first) = commit.append.first() {
-            let last = self.log.keys().next_back().copied();
-            if first.index > last.unwrap_or(self.applied.0) + 1 {
-                return Err("the log would have a gap".into());
-            }
-            assert!(first.index > self.applied.0, "an applied entry is replaced");
+            assert!(
+                first.index > self.state.applied.0,
+                "an applied entry is replaced"
+            );
             self.log.split_off(&first.index);
         }
         for entry in commit.append {
             self.log.insert(entry.index, entry);
         }
         for entry in commit.apply {
-            if entry.index <= self.applied.0 {
-                continue;
+            if entry.index > self.state.applied.0 {
+                assert_eq!(self.log.get(&entry.index), Some(&entry), "the log differs");
             }
-            if entry.index != self.applied.0 + 1 {
-                return Err("an entry was left out".into());
-            }
-            assert_eq!(self.log.get(&entry.index), Some(&entry), "the log differs");
-            self.applied = (entry.index, entry.term);
             self.apply(&entry);
         }
+        let forgotten_us = self.state.forgotten_us;
+        self.answers
+            .retain(|_, answer| answer.sent_us >= forgotten_us);
         // What is not applied stays, whatever the group says.
-        let trim_before = commit.trim_before.min(self.applied.0 + 1);
+        let trim_before = commit.trim_before.min(self.state.applied.0 + 1);
         self.log = self.log.split_off(&trim_before);
-        Ok(())
     }
 
     fn apply(&mut self, entry: &Entry) {
-        match &entry.command {
-            Command::Begin => {}
-            Command::Members(members) => self.members = members.clone(),
-            Command::Forget { before_us } => {
-                self.forgotten_us = self.forgotten_us.max(*before_us);
-                self.answers
-                    .retain(|_, answer| answer.sent_us >= *before_us);
-            }
-            Command::Write(_) | Command::Together(_) => {
-                for write in entry.command.writes() {
-                    if self.lack != Some(Lack::Everything) {
-                        self.write(entry.index, write);
-                    }
-                    self.offset += 1;
-                }
-                self.offset -= 1;
-            }
-            Command::Adopt(next) => drop(self.adopted.insert(next.derivation.table, next.clone())),
-            Command::Raise { offset } => self.offset = *offset,
-            Command::Follow(table) => {
-                let since = Version(entry.index + self.offset);
-                self.followed.entry(*table).or_insert(since);
-            }
-            Command::Drop(dropped) => {
-                self.followed.remove(&dropped.table);
-                self.adopted.remove(&dropped.table);
-                self.ended.take(dropped);
-                self.notes.forget(dropped.table);
-                self.items.retain(|key, _| !dropped.keys.contains(key));
-            }
-        }
-    }
-
-    fn write(&mut self, index: Index, write: &Write) {
-        let answer = write.remembered().cloned();
-        self.answers
-            .extend(answer.map(|answer| (answer.name, answer)));
-        let version = Version(index + self.offset);
-        self.notes.take(&self.followed, write, version);
-        let made = write.made(version);
-        if made.is_some() {
-            self.damaged.remove(&write.key);
-        }
-        match made {
-            None => {}
-            Some(None) => drop(self.items.remove(&write.key)),
-            Some(Some(item)) => drop(self.items.insert(write.key.clone(), item)),
-        }
+        let applied = self.state.apply(entry, self.lack.as_ref());
+        let mut rows = Rows {
+            items: &mut self.items,
+            answers: &mut self.answers,
+            damaged: &mut self.damaged,
+            notes: &mut self.notes,
+        };
+        rows.store(applied, &self.state.followed);
     }
 }

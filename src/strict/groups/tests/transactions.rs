@@ -338,7 +338,7 @@ impl Bank {
             let copies = copies.filter_map(|node| node.store.groups.get(&Partition(partition)));
             let newest = copies
                 .filter(|copy| copy.lack.is_none())
-                .max_by_key(|copy| copy.applied)
+                .max_by_key(|copy| copy.state.applied)
                 .ok_or("there is no copy")?;
             for (key, item) in &newest.items {
                 let (_, name, _) = key.parts();
