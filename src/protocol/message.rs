@@ -148,6 +148,7 @@ pub enum Response {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Explanation {
     /// The response that a plain read would have given.
+    #[serde(deserialize_with = "crate::strict::well_formed::nested")]
     pub told: Response,
     /// The join of the replicas' states, from which the answer was made. Empty when the item is not
     /// there, or when too few replicas answered.

@@ -3,6 +3,8 @@
 //! Promises: those of `judge.rs`. What the client is told is remembered with the request's name if it has
 //! [`MAX_REMEMBERED_BYTES`] at most; a longer report comes with the first answer alone, in the place of an item.
 
+use std::panic::catch_unwind;
+
 use bytes::Bytes;
 use kinfold_attributes::edit::{self, Edited, Left};
 use kinfold_attributes::json::CONTENT_TYPE;
@@ -14,7 +16,13 @@ use super::request::{Item, MAX_REMEMBERED_BYTES, Verdict};
 /// The verdict, the change, and what the first answer shows.
 pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Option<Item>) {
     let stored = present.item.map(|item| &item.value[..]);
-    let (left, report) = match edit::carry_out(edit, stored, present.now_us) {
+    let now_us = present.now_us;
+    // The edit is opaque to message validation, and evaluating it changes no state. A panic therefore only
+    // rejects the request. Otherwise its retries would stop one leader after the other.
+    let edited = catch_unwind(|| edit::carry_out(edit, stored, now_us));
+    let edited =
+        edited.unwrap_or_else(|_| Edited::Refused("the write could not be evaluated".to_owned()));
+    let (left, report) = match edited {
         Edited::Done(left, report) => (left, report.map(Bytes::from)),
         Edited::Unmet => {
             let version = present.item.map(|item| item.version);

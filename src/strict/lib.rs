@@ -22,6 +22,7 @@
 //! | [`transactions`] | writes to items of several groups, all or none |
 //! | [`derived`] | histories and indexes: rows that follow from writes |
 //! | [`groups`] | all groups of a node: it takes clients' requests and peers' messages |
+//! | [`well_formed`] | validates what peers send, and matches responses to requests |
 //! | [`in_memory`] | rows, lists and change records, for in-memory stores |
 //! | [`history`] | for tests and the simulator: whether one order explains what clients saw of an item |
 //!
@@ -47,5 +48,6 @@ pub mod raft;
 pub mod request;
 pub mod storage;
 pub mod transactions;
+pub mod well_formed;
 
 pub use kinfold_causality::{format, id, pending, range, sabotage, time};

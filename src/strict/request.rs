@@ -396,6 +396,7 @@ pub enum Response {
     /// for those that were not done because of others.
     Transacted {
         is_done: bool,
+        #[serde(deserialize_with = "crate::well_formed::nested")]
         answers: Vec<Option<Response>>,
     },
     /// To a [`Step`]: what is decided about the transaction, if anything is.

@@ -156,7 +156,7 @@ impl Node {
             match outbox
                 .items
                 .first()
-                .is_some_and(|(key, _)| place(key).0 <= last.0 + 1)
+                .is_some_and(|(key, _)| place(key).0 <= last.0.saturating_add(1))
             {
                 true => waiting.push((group, last)),
                 false => done.push(group),

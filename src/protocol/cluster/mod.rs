@@ -89,6 +89,12 @@ impl Cluster {
         self.writing.first()
     }
 
+    /// Returns false if the layout is known and has no such partition. Ring lookups panic for those.
+    pub fn has_partition(&self, partition: Partition) -> bool {
+        self.ring()
+            .is_none_or(|ring| partition.0 < ring.layout().partitions())
+    }
+
     /// The ring that reads use.
     pub fn reading_ring(&self) -> Option<&Arc<Ring>> {
         self.reading.as_ref()
@@ -181,6 +187,9 @@ impl Cluster {
     /// Whether this node's copy of the partition counts for reads. While its disk is being
     /// refilled, a missing row may not have been copied yet.
     pub fn is_filled(&self, partition: Partition) -> bool {
+        if !self.has_partition(partition) {
+            return false;
+        }
         if self.membership.is_filled() || broken(Variant::UnfilledCounts) {
             return true;
         }

@@ -330,7 +330,7 @@ fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
         return Err(FrameError::Malformed("end"));
     }
     if !is_well_formed(&message) {
-        return Err(FrameError::Malformed("causal context or sibling set"));
+        return Err(FrameError::Malformed("content"));
     }
     Ok(message)
 }

@@ -3,6 +3,10 @@
 
 use crate::message::{Ask, Message, ReadAnswer, Response};
 
+/// The longest timeout that a forwarded request may have, in milliseconds. It is far above what clients
+/// can ask for, and adding it to the time cannot overflow.
+const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
+
 /// Whether a message obeys the invariants that the machines rely on.
 pub(super) fn is_well_formed(message: &Message) -> bool {
     match message {
@@ -11,6 +15,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
             ..
         }
         | Message::Write { set, .. } => set.is_well_formed(),
+        Message::Forward { item, .. } if item.timeout_ms > MAX_TIMEOUT_MS => false,
         Message::Forward { item, .. } => match &item.ask {
             Ask::Put { client, .. } => client.is_well_formed(),
             Ask::Delete { client } => client.as_ref().is_none_or(|c| c.is_well_formed()),
@@ -21,6 +26,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         Message::ForwardAnswer { response, .. } => is_fit_to_tell(response),
         Message::Ask { question, .. } => question.is_well_formed(),
         Message::Answer { answer, .. } => answer.is_well_formed(),
+        Message::Strict { message, .. } => message.is_well_formed(),
         Message::Read { .. }
         | Message::ReadAnswer { .. }
         | Message::WriteAnswer { .. }
@@ -34,7 +40,6 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
         | Message::Adopt { .. }
         | Message::Accepted { .. }
         | Message::Used { .. }
-        | Message::Strict { .. }
         | Message::NotUnderstood { .. } => true,
     }
 }

@@ -248,6 +248,11 @@ impl Items {
         }
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
         readiness.map_err(Refusal::NotReady)?;
+        if !io.cluster.has_partition(item.partition) {
+            return Err(Refusal::NotReady(
+                "the layout has no such partition".to_owned(),
+            ));
+        }
         match self.has_room_for(item.ask.size_bytes()) {
             true => Ok(table.clone()),
             false => Err(Refusal::Overloaded),

@@ -122,11 +122,13 @@ impl Machine {
         membership.is_fit() && membership.cluster().is_some()
     }
 
-    /// Takes the part that waits for this answer.
+    /// Takes the part that waits for this answer. Returns `None` if no request with this id was sent to
+    /// that node.
     fn asked(&mut self, from: NodeId, id: MessageId) -> Option<Asked> {
-        let (node, asked) = self.desk.take_asked(id)?;
-        debug_assert_eq!(node, from);
-        Some(asked)
+        if self.desk.awaited_node(id) != Some(from) {
+            return None;
+        }
+        self.desk.take_asked(id).map(|(_, asked)| asked)
     }
 
     /// Questions between nodes, and of this node to itself as one of several owners; and their

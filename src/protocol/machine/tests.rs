@@ -355,3 +355,81 @@ fn a_record_from_before_histories_is_read() {
     record.pop();
     assert!(Machine::read_record(&record).is_err(), "damaged");
 }
+
+/// A read of one item of the table `t`.
+fn read_of(alone: &Alone, partition: Partition) -> ItemRequest {
+    let table = alone.machine.tables()["t"].id;
+    ItemRequest {
+        table,
+        partition,
+        key: ItemKey::new(table, b"k", None),
+        ask: Ask::Get { raw: false },
+        r: 1,
+        w: 1,
+        strict: false,
+        timeout_ms: 1_000,
+        once: None,
+        ends_us: None,
+    }
+}
+
+#[test]
+fn peer_requests_for_a_nonexistent_partition_do_not_reach_the_store() {
+    let mut alone = Alone::new();
+    let (id, partition) = (MessageId(1), Partition(8));
+    let item = Box::new(read_of(&alone, partition));
+    let key = item.key.clone();
+    for message in [
+        Message::Forward { id, item },
+        Message::Read {
+            id,
+            partition,
+            key: key.clone(),
+            hash_only: false,
+            once: None,
+        },
+        Message::Write {
+            id,
+            partition,
+            key,
+            set: conflict().set,
+            hint_for: None,
+        },
+    ] {
+        let from = NodeId::of("b");
+        let effects = alone.machine.step(alone.now, Input::Peer { from, message });
+        assert!(!effects.iter().any(|it| matches!(it, Effect::Store { .. })));
+    }
+}
+
+#[test]
+fn response_from_another_node_leaves_the_request_pending() {
+    let mut alone = Alone::new();
+    let (asked, machine) = (NodeId::of("b"), &mut alone.machine);
+    let id = io!(machine).ask(asked, crate::io::Asked::Nothing, |id| Message::Probe { id });
+    let (from, message) = (NodeId::of("c"), Message::WriteAnswer { id, answer: Ok(()) });
+    alone.step(Input::Peer { from, message });
+    assert_eq!(alone.machine.desk.awaited_node(id), Some(asked));
+}
+
+#[test]
+fn frames_that_would_overflow_are_rejected() {
+    use crate::format::{NEWEST, frame};
+    let decodes = |message: Message| {
+        let mut bytes = bytes::BytesMut::new();
+        frame::encode(&message, NEWEST, &mut bytes).expect("the message is small");
+        frame::decode_one(&bytes, NEWEST).is_ok()
+    };
+    let (id, read) = (MessageId(1), read_of(&Alone::new(), Partition(0)));
+    for (number, is_valid) in [(1_000, true), (u64::MAX, false)] {
+        let item = Box::new(ItemRequest {
+            timeout_ms: number,
+            ..read.clone()
+        });
+        assert_eq!(decodes(Message::Forward { id, item }), is_valid);
+        // The sender's clock is the third field of a strict message; the others stay empty.
+        let bytes = postcard::to_stdvec(&(0, 0, number, [0_u8; 10])).expect("numbers encode");
+        let message = postcard::from_bytes(&bytes).expect("the message decodes");
+        assert_eq!(decodes(Message::Strict { id, message }), is_valid);
+    }
+}

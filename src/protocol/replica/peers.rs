@@ -25,6 +25,10 @@ pub(crate) fn refuses(io: &mut Io<'_>, message: &Message) -> Option<Message> {
             let answer = Err(refusal("it is not in the cluster"));
             Some(Message::WriteAnswer { id: *id, answer })
         }
+        Message::Write { id, partition, .. } if !io.cluster.has_partition(*partition) => {
+            let answer = Err(refusal("the layout has no such partition"));
+            Some(Message::WriteAnswer { id: *id, answer })
+        }
         Message::Ask { id, question } if !fit => {
             let answer = question.refuse(refusal("it is not in the cluster"));
             Some(Message::Answer { id: *id, answer })

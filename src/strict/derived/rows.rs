@@ -165,7 +165,7 @@ impl Rows {
             let put = Change::Put {
                 value: record.write(),
                 content_type: ROW.into(),
-                ends_us: Some(self.now_us + history.for_us),
+                ends_us: Some(self.now_us.saturating_add(history.for_us)),
                 state: None,
             };
             self.add(history.shelf.record(key.table(), self.next), put);

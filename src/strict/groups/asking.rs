@@ -29,6 +29,10 @@ const MAX_HINTS: u32 = 3;
 /// an idle node takes a request of any size.
 const MAX_BYTES: usize = 256 << 20;
 
+/// The least time between two log lines about mismatched responses, in milliseconds. A faulty peer
+/// causes one with every retry.
+const REPORT_EVERY_MS: u64 = 10_000;
+
 /// Who waits for an answer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Origin {
@@ -75,6 +79,8 @@ pub(super) struct Asking {
     /// Who led the groups of which this node is no member; of the others, who asked the leader for
     /// this node.
     leaders: BTreeMap<Partition, NodeId>,
+    /// When the next mismatched response may be logged.
+    report_ms: u64,
 }
 
 impl Asking {
@@ -87,6 +93,7 @@ impl Asking {
             last: first,
             bytes: 0,
             leaders: BTreeMap::new(),
+            report_ms: 0,
         }
     }
 
@@ -311,7 +318,18 @@ impl Groups {
             // This node has asked somebody else since then, or the client's time is over.
             return;
         };
+        if question.asked != Some(from) {
+            self.asking.keep(number, question);
+            return self.report_mismatch(from);
+        }
         match reply {
+            Reply::Told(response) if !response.matches(&question.request.ask) => {
+                // The request may have been executed, so this counts as a lost response.
+                question.lose();
+                question.due_ms = question.deadline_ms.min(self.shell.now_ms() + PAUSE_MS);
+                self.asking.insert(question);
+                self.report_mismatch(from);
+            }
             Reply::Told(response) => {
                 let partition = question.request.partition;
                 if from != self.shell.me.node && (question.relays || !self.is_member(partition)) {
@@ -344,6 +362,18 @@ impl Groups {
                 question.due_ms = question.deadline_ms.min(self.shell.now_ms() + PAUSE_MS);
                 self.asking.insert(question);
             }
+        }
+    }
+
+    /// Logs that a response did not match its request, at most once per [`REPORT_EVERY_MS`].
+    fn report_mismatch(&mut self, from: NodeId) {
+        let now_ms = self.shell.now_ms();
+        if now_ms >= self.asking.report_ms {
+            self.asking.report_ms = now_ms + REPORT_EVERY_MS;
+            self.shell.fault(format!(
+                "node {from} sent a response that does not match its request; ignoring it and \
+                 retrying. This is a bug: please report it with that node's version"
+            ));
         }
     }
 

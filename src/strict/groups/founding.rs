@@ -20,6 +20,7 @@ use serde::{Deserialize, Serialize};
 use super::super::entry::{Member, Members};
 use super::super::id::{NodeId, Partition};
 use super::super::sabotage::{Variant, broken};
+use super::super::well_formed::{MAX_MEMBERS, in_range};
 use super::looks::Holding;
 use super::recovering::Anew;
 
@@ -115,6 +116,28 @@ pub(in super::super) enum Message {
 }
 
 impl Message {
+    /// Returns true if all ballots, proposals and group reports in the message are within bounds.
+    pub fn is_well_formed(&self) -> bool {
+        self.ballot()
+            .is_none_or(|ballot| in_range(&[ballot.number]))
+            && match self {
+                Message::Promise {
+                    accepted, holdings, ..
+                } => {
+                    accepted.iter().all(|(_, founded)| founded.is_well_formed())
+                        && holdings.iter().all(Holding::is_well_formed)
+                }
+                Message::Accept { founded, .. } | Message::Decided { founded } => {
+                    founded.is_well_formed()
+                }
+                Message::Holds { holdings, .. } => holdings.iter().all(Holding::is_well_formed),
+                Message::Prepare { .. }
+                | Message::Accepted { .. }
+                | Message::Outbid { .. }
+                | Message::Look { .. } => true,
+            }
+    }
+
     /// The attempt that it belongs to.
     fn ballot(&self) -> Option<Ballot> {
         match self {
@@ -484,6 +507,17 @@ impl Founding {
 }
 
 impl Founded {
+    fn is_well_formed(&self) -> bool {
+        // The id 0 means that no bootstrap has happened.
+        self.id != 0
+            && in_range(&[self.offset])
+            && self
+                .groups
+                .iter()
+                .all(|(_, voters)| voters.len() <= MAX_MEMBERS)
+            && self.anew.iter().all(Anew::is_well_formed)
+    }
+
     fn new(means: &Means, promises: &BTreeMap<Member, Vec<Holding>>, wish: &Wish) -> Self {
         let members: Vec<Member> = promises.keys().copied().collect();
         let place = |node: &NodeId| members.iter().position(|member| member.node == *node);

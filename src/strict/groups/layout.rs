@@ -367,6 +367,11 @@ impl Groups {
     ///
     /// Returns whether it holds the group now; else the store has to know first.
     pub(super) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
+        // Joining creates a group on disk, so a peer must not be able to invent partitions.
+        let partitions = self.shell.partitions;
+        if partitions > 0 && partition.0 >= partitions {
+            return false;
+        }
         // A node gets a vote only after it has answered a leader, so its store knows the group then.
         let may_vote = message.asks_for_vote() && self.layout.over.contains_key(&partition);
         if !message.is_of_leader() && !may_vote {

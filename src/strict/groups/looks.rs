@@ -10,6 +10,7 @@ use serde::{Deserialize, Serialize};
 use super::super::entry::{Command, Index, Member, Members, Term};
 use super::super::id::{NodeId, Partition};
 use super::super::storage::Saved;
+use super::super::well_formed::{MAX_MEMBERS, in_range};
 use super::Groups;
 use super::founding::{Letters, Message};
 use super::group::Group;
@@ -60,6 +61,12 @@ pub(super) struct Looks {
 }
 
 impl Holding {
+    /// Returns true if the log position and the membership are within bounds.
+    pub(super) fn is_well_formed(&self) -> bool {
+        let lists = [&self.voters, &self.outgoing, &self.logs];
+        in_range(&[self.last.0, self.last.1]) && lists.iter().all(|list| list.len() <= MAX_MEMBERS)
+    }
+
     fn running(group: &Group) -> Self {
         let (index, term) = group.raft.last();
         let members = group.raft.members();

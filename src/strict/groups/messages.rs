@@ -12,6 +12,7 @@ use super::super::id::{ItemKey, NodeId, Partition};
 use super::super::raft;
 use super::super::request::{Request, Response};
 use super::super::storage::{Mark, Page};
+use super::super::well_formed::in_range;
 use super::mending::Row;
 use super::{founding, polls};
 
@@ -104,7 +105,32 @@ pub(in super::super) enum Reply {
     NoLeader,
 }
 
+impl Talk {
+    fn is_well_formed(&self) -> bool {
+        match self {
+            Talk::Behind { applied, .. } => in_range(&[applied.0, applied.1]),
+            Talk::Ask { applied, .. } | Talk::AskRow { applied, .. } => in_range(&[*applied]),
+            Talk::Page { page, .. } => in_range(&[page.until]) && page.state.is_well_formed(),
+            Talk::Row { .. } => true,
+        }
+    }
+}
+
 impl Message {
+    /// Returns true if the message passes the checks of [`well_formed`](crate::well_formed). Only such
+    /// messages may be given to [`Groups::step`](super::Groups::step).
+    pub fn is_well_formed(&self) -> bool {
+        let is_valid = |ask: &Ask| in_range(&[ask.timeout_ms]) && ask.request.ask.is_well_formed();
+        in_range(&[self.wall_us])
+            && self
+                .founding_talk
+                .iter()
+                .all(founding::Message::is_well_formed)
+            && self.raft.iter().all(|(_, raft)| raft.is_well_formed())
+            && self.talk.iter().all(|(_, talk)| talk.is_well_formed())
+            && self.asks.iter().all(is_valid)
+    }
+
     /// Whether its sender knows that groups were founded.
     pub fn is_founded(&self) -> bool {
         self.founding != 0

@@ -24,6 +24,7 @@ use super::super::judge::AHEAD_US;
 use super::super::request::Version;
 use super::super::sabotage::{Variant, broken};
 use super::super::storage::{Commit, Copied, Lack, Saved, State, StrictReply, StrictRequest, Vote};
+use super::super::well_formed::in_range;
 use super::Groups;
 use super::dropping::Drops;
 use super::founding::{Founded, Means};
@@ -54,6 +55,11 @@ pub(in super::super) struct Anew {
 }
 
 impl Anew {
+    /// Returns true if the log position and the version offset are within bounds.
+    pub fn is_well_formed(&self) -> bool {
+        in_range(&[self.since.0, self.since.1, self.offset])
+    }
+
     /// The group's items from before have this version, if theirs is lower.
     pub fn version(&self) -> Version {
         Version(self.since.0 + self.offset)

@@ -108,7 +108,7 @@ impl Groups {
         let mut before_us = 0;
         for (part, of_part) in parts {
             if bytes > self.max_answer_bytes {
-                before_us = (part + 1) * PART_US;
+                before_us = (part + 1).saturating_mul(PART_US);
                 bytes -= of_part;
             }
         }

@@ -499,7 +499,7 @@ impl Group {
     pub(super) fn forget_old(&mut self, shell: &Shell) {
         // The clocks of leaders differ a little, and none may forget too early by another's.
         let before_us = (shell.time_us).saturating_sub(REMEMBERED_US + FORGET_EVERY_US);
-        if before_us >= self.forgetting_us + FORGET_EVERY_US {
+        if before_us >= self.forgetting_us.saturating_add(FORGET_EVERY_US) {
             self.forget(shell.now_ms(), before_us);
         }
     }

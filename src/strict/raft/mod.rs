@@ -48,6 +48,7 @@ use super::entry::{Command, Entry, Index, Member, Members, Term};
 use super::id::NodeId;
 use super::sabotage::{Variant, broken};
 use super::storage::{Saved, Vote};
+use super::well_formed::in_range;
 
 /// How many bytes a shell should read for [`Deed::Fetch`].
 pub const FETCH_BYTES: usize = 512 * 1024;
@@ -56,6 +57,40 @@ pub const FETCH_BYTES: usize = 512 * 1024;
 const WAITING_BYTES: usize = 16 * 1024 * 1024;
 
 impl Message {
+    /// Returns true if all indexes and terms are within bounds, and any entries are consecutive.
+    pub(crate) fn is_well_formed(&self) -> bool {
+        in_range(&[self.term])
+            && match &self.body {
+                Body::Append {
+                    before,
+                    entries,
+                    committed,
+                    common,
+                    ..
+                } => {
+                    let follows = |(entry, index): (&Arc<Entry>, Index)| {
+                        entry.index == index && entry.is_well_formed()
+                    };
+                    in_range(&[before.0, before.1, *committed, *common])
+                        && entries.iter().zip(before.0 + 1..).all(follows)
+                }
+                Body::Appended {
+                    matched,
+                    refused,
+                    floor,
+                    ..
+                } => in_range(&[*matched, refused.unwrap_or(0), *floor]),
+                Body::Ask {
+                    last: (index, term),
+                    ..
+                }
+                | Body::Dismissed {
+                    by: (index, term), ..
+                } => in_range(&[*index, *term]),
+                Body::Answer { .. } | Body::Stand | Body::Knock => true,
+            }
+    }
+
     /// Whether only a leader says this: to members, and to those that it has just made members.
     pub fn is_of_leader(&self) -> bool {
         matches!(self.body, Body::Append { .. })

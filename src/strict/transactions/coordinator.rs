@@ -325,6 +325,12 @@ impl Coordinator {
 
     fn answer(&mut self, response: Response, deeds: &mut Vec<Deed>) {
         if !std::mem::replace(&mut self.is_answered, true) {
+            // The response may come from a transaction record, whose contents a peer supplied.
+            let response = if response.matches_transaction(self.parts.len()) {
+                response
+            } else {
+                self.unknown()
+            };
             deeds.push(Deed::Answer(response));
         }
     }

@@ -212,9 +212,8 @@ pub fn before_end(request: &Request, present: &Present<'_>) -> Option<Outcome> {
     }
     // Whoever still comes with this transaction must be refused.
     let is_known = decision.begun_us >= present.forgotten_us;
-    is_known.then_some(Outcome::Remembered {
-        until_us: decision.begun_us + 1,
-    })
+    let until_us = decision.begun_us.checked_add(1)?;
+    is_known.then_some(Outcome::Remembered { until_us })
 }
 
 /// Whether a reader has to ask the home item when it meets a claim.

@@ -46,11 +46,12 @@ pub const HOMES: TableId = TableId(u64::MAX - 0x7478);
 pub const MAX_PARTS: usize = 100;
 
 /// How many names a try of a transaction takes: one for each of its items, and one for its home item.
-const NAMES: u128 = 128;
+pub(crate) const NAMES: u128 = 128;
 
 /// What is to be done at one moment. Either all parts are reads, or none is.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Transaction {
+    #[serde(deserialize_with = "crate::well_formed::nested")]
     pub parts: Vec<Part>,
 }
 
@@ -123,7 +124,12 @@ impl Try {
 pub enum Step {
     /// Lays a claim on an item, if that can be written so. `waits`: until no other transaction has it;
     /// else that is refused at once.
-    Claim { of: Try, ask: Ask, waits: bool },
+    Claim {
+        of: Try,
+        #[serde(deserialize_with = "crate::well_formed::nested")]
+        ask: Ask,
+        waits: bool,
+    },
     /// Replaces a claim by what it stands for; or by what was there before, if that is not committed.
     Settle { of: Try, committed: bool },
     /// Asks the home item's leader what is decided.
@@ -180,6 +186,7 @@ pub struct Decision {
     pub begun_us: u64,
     /// What the client was told, for when it sends the same again. Without this an aborted transaction
     /// is tried anew.
+    #[serde(deserialize_with = "crate::well_formed::nested")]
     pub told: Option<Vec<Option<Response>>>,
     /// The items that may have claims of it. Empty as soon as none has, or if it does not matter any
     /// more.

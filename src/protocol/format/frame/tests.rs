@@ -203,7 +203,7 @@ fn an_ill_formed_sibling_set_is_refused() {
     assert!(postcard::from_bytes::<Message>(&broken).is_ok());
     assert_eq!(
         decode_payload(&broken, NEWEST),
-        Err(FrameError::Malformed("causal context or sibling set"))
+        Err(FrameError::Malformed("content"))
     );
 }
 

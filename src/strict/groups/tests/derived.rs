@@ -43,7 +43,7 @@ fn index(is_within: bool) -> Index {
     }
 }
 
-fn derivation() -> Arc<Derivation> {
+pub fn derivation() -> Arc<Derivation> {
     Arc::new(Derivation {
         table: TABLE,
         revision: 1,

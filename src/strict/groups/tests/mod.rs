@@ -12,6 +12,7 @@ mod dropping;
 mod ends;
 mod founding;
 mod looks;
+mod malformed;
 mod moves;
 mod operations;
 mod outages;

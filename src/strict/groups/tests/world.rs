@@ -13,6 +13,7 @@ use super::super::super::time::Now;
 use super::super::{Effect, Event, Groups, Message, Run};
 use super::clients::{Clients, Doing};
 use super::dice::Dice;
+use super::malformed::Mutator;
 use super::store::Store;
 
 /// The time at which runs begin, in microseconds since the Unix epoch.
@@ -177,6 +178,8 @@ pub struct World {
     pub faults: Vec<String>,
     /// Whether the test has made copies differ. Else no node may report that they do.
     pub may_differ: bool,
+    /// Mutates messages in flight, if set.
+    pub mutator: Option<Mutator>,
     pub trace: Option<Vec<String>>,
 }
 
@@ -210,6 +213,7 @@ impl World {
             messages: 0,
             faults: Vec::new(),
             may_differ: false,
+            mutator: None,
             trace: std::env::var_os("KINFOLD_TRACE").map(|_| Vec::new()),
         };
         for node in 0..plan.nodes {
@@ -325,17 +329,31 @@ impl World {
     pub fn carry_out(&mut self, node: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
+                // A mutated message can name a node that does not exist.
+                Effect::Send { to, .. }
+                    if self.mutator.is_some() && !(0..self.plan.nodes).any(|it| id(it) == to) => {}
                 Effect::Send { to, message } => self.send(node, to.0 as usize - 1, &message),
                 Effect::Store { job, request } => self.store(node, job, request),
                 Effect::Run { job, run } => {
                     let in_ms = self.dice.below(5);
-                    let made = add(&run);
+                    let made = if self.mutator.is_some() {
+                        Made::Refused {
+                            why: "no".into(),
+                            is_wrong: false,
+                        }
+                    } else {
+                        add(&run)
+                    };
                     self.later(in_ms, node, Happening::Ran { job, made });
                 }
                 Effect::Respond { request, response } => self.on_response(request, response),
                 Effect::Fault { text } => {
                     self.tell(|| format!("node {node} reports: {text}"));
                     assert!(self.may_differ || !text.contains("items differ"), "{text}");
+                    assert!(
+                        self.mutator.is_some() || !text.contains("does not match"),
+                        "{text}"
+                    );
                     self.faults.push(text);
                 }
             }
@@ -344,8 +362,16 @@ impl World {
 
     fn send(&mut self, from: usize, to: usize, message: &Message) {
         assert_ne!(from, to, "a node needs no network to talk to itself");
+        assert!(
+            self.mutator.is_some() || message.is_well_formed(),
+            "a correct node's message is rejected: {message:?}"
+        );
         self.messages += 1;
         if self.messages > 10_000 + 5 * self.now_ms {
+            if self.mutator.is_some() {
+                // Nodes that were lied to may never agree again.
+                return;
+            }
             let trace = self.trace.take().unwrap_or_default();
             let last = &trace[trace.len().saturating_sub(50)..];
             panic!("the nodes send without end:\n{}", last.join("\n"));
@@ -454,6 +480,9 @@ impl World {
                 bytes,
             } => {
                 let mut message = read(&bytes);
+                if let Some(mutator) = &mut self.mutator {
+                    message = mutator.mutate(message);
+                }
                 message.spend(self.now_ms - sent_ms);
                 let from = id(from);
                 self.step(node, Event::Peer { from, message });
