@@ -47,6 +47,8 @@ pub mod judge;
 pub mod raft;
 pub mod request;
 pub mod storage;
+#[cfg(test)]
+mod tests;
 pub mod transactions;
 pub mod well_formed;
 

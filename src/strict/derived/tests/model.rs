@@ -165,6 +165,7 @@ impl Model for Post {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_index_becomes_exact_whatever_happens_to_its_letters() {
     let checked = Post(None).checker().spawn_dfs().join();
     checked.assert_properties();

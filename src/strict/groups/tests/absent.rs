@@ -1,5 +1,6 @@
 //! Nodes that are away: others keep the log for them, and give back what they led.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::super::super::entry::{Member, Members, Term};
@@ -11,8 +12,9 @@ use super::super::messages::Talk;
 use super::clients::key;
 use super::looks::look;
 use super::outages::{ask, is_done, leads, put};
+use super::play;
 use super::world::{Plan, World, id};
-use super::{play, seeds};
+use crate::tests::seeded_tests;
 
 const FIVE: Plan = Plan {
     nodes: 5,
@@ -297,9 +299,8 @@ const ABSENCES: Plan = Plan {
     ..Plan::ROUGH
 };
 
-#[test]
-fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other() {
-    for seed in seeds() {
+fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = Plan {
             nodes: 4 + (seed % 3) as usize,
             copies: if seed % 4 == 0 { 5 } else { 3 },
@@ -314,3 +315,4 @@ fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other() {
         }
     }
 }
+seeded_tests!(nodes_that_are_away_for_long_make_no_answers_contradict_each_other, quick: 2, full: 20);

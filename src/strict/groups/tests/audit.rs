@@ -72,6 +72,7 @@ fn equal_copies_are_not_reported() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_audit_that_overlooks_writes_is_found() {
     is_found(Variant::AuditForgetsWrites, Plan::ROUGH, 200, 12_000);
 }

@@ -1,5 +1,7 @@
 //! Rows that rot: the members that have them get them back from others, and clients notice nothing.
 
+use std::ops::Range;
+
 use bytes::Bytes;
 
 use super::super::super::id::{ItemKey, Partition};
@@ -9,7 +11,8 @@ use super::super::super::sabotage::Variant;
 use super::clients::key;
 use super::outages::{ask, is_done, leads, put, three, value};
 use super::world::{Plan, World};
-use super::{is_found, play, seeds};
+use super::{is_found, play};
+use crate::tests::seeded_tests;
 
 impl World {
     /// The rows of some items cannot be read on this node any more. Others have them.
@@ -146,11 +149,22 @@ const ROTTEN: Plan = Plan {
     ..Plan::ROUGH
 };
 
-#[test]
-fn rows_that_rot_are_never_taken_for_others() {
-    // An answer about a row comes late: in run 556 after a write, in 371 after a copy has begun.
-    for seed in seeds().chain([371, 556]) {
+fn rows_that_rot_are_never_taken_for_others(seeds: Range<u64>) {
+    for seed in seeds {
         play(ROTTEN, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
     }
+}
+seeded_tests!(rows_that_rot_are_never_taken_for_others, quick: 2, full: 20);
+
+#[test]
+fn late_row_repair_response_is_ignored() {
+    // It arrives after a snapshot transfer has begun, and after a write.
+    rows_that_rot_are_never_taken_for_others(371..372);
+    rows_that_rot_are_never_taken_for_others(556..557);
+}
+
+#[test]
+#[ignore = "full tier"]
+fn repair_with_an_older_row_is_found() {
     is_found(Variant::MendedByOlder, ROTTEN, 200, 6_000);
 }

@@ -1,6 +1,7 @@
 //! Histories and indexes on whole nodes, while everything goes wrong.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,11 +16,11 @@ use super::super::super::request::{
     Ask, Attempt, Begin, Condition, Ends, Following, Item, Left, Listing, Name, Part as Shown,
     Request, Response,
 };
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::super::transactions::{Part, Transaction};
 use super::super::Event;
-use super::seeds;
 use super::world::{Plan, World};
+use crate::tests::{assert_found, seeded_tests};
 
 const TABLE: TableId = TableId(44);
 const ITEMS: u64 = 6;
@@ -255,10 +256,8 @@ fn play(plan: Plan, seed: u64) -> Result<World, String> {
     }
 }
 
-#[test]
-fn histories_and_indexes_miss_nothing() {
-    // In run 549 two members copy from the third, and one of the two leads.
-    for seed in seeds().chain([549]) {
+fn histories_and_indexes_miss_nothing(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = Plan {
             nodes: 3 + (seed % 3) as usize,
             moves: seed % 2 == 0,
@@ -268,11 +267,20 @@ fn histories_and_indexes_miss_nothing() {
         play(plan, seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
 }
+seeded_tests!(histories_and_indexes_miss_nothing, quick: 2, full: 20);
 
 #[test]
+fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
+    // With this seed two members copy from the third, and one of the two leads.
+    histories_and_indexes_miss_nothing(549..550);
+}
+
+#[test]
+#[ignore = "full tier"]
 fn a_leader_that_is_not_told_what_to_derive_is_found() {
-    let is_wrong = |seed| sabotage::with(Variant::WishStaysBehind, || play(PLAN, seed).is_err());
-    assert!((0..20).any(is_wrong));
+    assert_found(Variant::WishStaysBehind, 0..20, |seed| {
+        play(PLAN, seed).err()
+    });
 }
 
 #[test]

@@ -99,6 +99,12 @@ fn lasts() -> bool {
 #[test]
 fn a_lock_may_end_late_but_never_early() {
     assert!(lasts());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn early_lock_expiry_is_found() {
+    assert!(lasts());
     for variant in [Variant::EndsByWallClock, Variant::EndNotCountedAnew] {
         assert!(
             !sabotage::with(variant, lasts),

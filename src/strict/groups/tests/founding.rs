@@ -8,11 +8,12 @@ use bytes::Bytes;
 
 use super::super::super::entry::Member;
 use super::super::super::id::{NodeId, Partition};
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::founding::{Founded, Founding, Letters, Means, Message, Wish};
 use super::super::looks::Holding;
 use super::dice::Dice;
 use super::world::id;
+use crate::tests::assert_found;
 
 /// A node, and what its disk has.
 #[derive(Debug)]
@@ -251,36 +252,50 @@ impl Layouts {
     }
 }
 
-#[test]
-fn there_is_one_founding_whoever_crashes() {
-    // The first node has not heard of the others yet, which are just joining.
-    let joining = Layouts {
+/// The first node has not heard of the others yet, which are just joining.
+fn joining() -> Layouts {
+    Layouts {
         known: vec![vec![0], vec![0, 1], vec![0, 1, 2]],
         lost: Vec::new(),
         attempts: 4,
         crashes: 2,
-    };
-    let founded: Vec<usize> = (0..3_000).map(|seed| joining.play(seed)).collect();
-    assert_eq!(founded.iter().max(), Some(&1));
-    let founds = founded.iter().sum::<usize>();
-    assert!(founds > 500, "only {founds} runs come to a founding");
-    let finds_two = || (0..3_000).any(|seed| joining.play(seed) > 1);
-    assert!(sabotage::with(Variant::FoundedAnew, finds_two));
+    }
 }
 
-#[test]
-fn those_that_are_left_found_groups_anew_once() {
-    // Two nodes were just joining when the others were lost.
-    let left = Layouts {
+/// Two nodes were just joining when the others were lost.
+fn survivors() -> Layouts {
+    Layouts {
         known: vec![vec![0, 3, 4], vec![0, 1, 3, 4], vec![0, 1, 2, 3, 4]],
         lost: vec![3, 4],
         attempts: 4,
         crashes: 2,
-    };
-    let founded: Vec<usize> = (0..3_000).map(|seed| left.play(seed)).collect();
+    }
+}
+
+/// Asserts that no run decides twice, and that enough runs decide at all.
+fn assert_one_decision(layouts: &Layouts) {
+    let founded: Vec<usize> = (0..3_000).map(|seed| layouts.play(seed)).collect();
     assert_eq!(founded.iter().max(), Some(&1));
     let founds = founded.iter().sum::<usize>();
     assert!(founds > 500, "only {founds} runs come to a founding");
-    let finds_two = || (0..3_000).any(|seed| left.play(seed) > 1);
-    assert!(sabotage::with(Variant::FoundedAnew, finds_two));
+}
+
+#[test]
+fn there_is_one_founding_whoever_crashes() {
+    assert_one_decision(&joining());
+}
+
+#[test]
+fn those_that_are_left_found_groups_anew_once() {
+    assert_one_decision(&survivors());
+}
+
+#[test]
+#[ignore = "full tier"]
+fn ignoring_an_accepted_proposal_is_found() {
+    for layouts in [joining(), survivors()] {
+        assert_found(Variant::FoundedAnew, 0..3_000, |seed| {
+            (layouts.play(seed) > 1).then(|| "two decisions".to_owned())
+        });
+    }
 }

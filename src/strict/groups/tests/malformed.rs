@@ -1,6 +1,7 @@
 //! Messages that decode but that no correct node sends. None of them may cause a panic.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -13,7 +14,6 @@ use super::clients::key;
 use super::derived::derivation;
 use super::dice::Dice;
 use super::outages::{ask, ask_of, is_done, put, three, value};
-use super::seeds;
 use super::world::{Plan, World, id};
 use crate::derived::{Chore, Derivation, Shelf};
 use crate::entry::{Command, Entry};
@@ -25,6 +25,7 @@ use crate::request::{
     Ask, Attempt, Begin, Condition, Ends, Following, Item, Listed, Listing, Name, Part as Shown,
     Refusal, Request, Response, Verdict, Version,
 };
+use crate::tests::seeded_tests;
 use crate::transactions::{Decision, Part, Step, Transaction, Try};
 
 /// How many earlier messages the mutator keeps to take parts from.
@@ -259,7 +260,7 @@ fn run_with_mutations(seed: u64) -> u64 {
     world.mutator.map_or(0, |mutator| mutator.mutated)
 }
 
-fn check_mutations(seeds: impl Iterator<Item = u64>) {
+fn mutated_messages_cause_no_panic(seeds: Range<u64>) {
     let run = |seed| {
         println!("seed {seed}");
         run_with_mutations(seed)
@@ -267,10 +268,7 @@ fn check_mutations(seeds: impl Iterator<Item = u64>) {
     assert!(seeds.map(run).sum::<u64>() > 0, "no message was mutated");
 }
 
-#[test]
-fn mutated_messages_cause_no_panic() {
-    check_mutations(seeds());
-}
+seeded_tests!(mutated_messages_cause_no_panic, quick: 12, full: 60);
 
 /// Reinterprets a value as another type with the same encoding, to reach private fields.
 fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {

@@ -1,5 +1,6 @@
 //! Whole nodes with many clients, in virtual time: every answer must have its place in one order.
 
+use std::ops::Range;
 use std::panic::catch_unwind;
 
 mod absent;
@@ -25,7 +26,8 @@ mod transactions;
 mod world;
 
 use super::super::history;
-use super::super::sabotage::{self, Variant};
+use super::super::sabotage::Variant;
+use crate::tests::{assert_found, seeded_tests};
 use clients::key;
 use world::{Plan, World};
 
@@ -89,20 +91,9 @@ fn three_nodes_agree_and_are_quiet_afterwards() {
     assert_eq!(world.messages, messages, "quiet groups send nothing");
 }
 
-/// The runs that a test tries. `KINFOLD_RUNS=1000` asks for more, `KINFOLD_SEED=27` for one, and both
-/// for so many from that one on.
-fn seeds() -> std::ops::Range<u64> {
-    let asked = |name| std::env::var(name).ok()?.parse().ok();
-    match asked("KINFOLD_SEED") {
-        Some(seed) => seed..seed + asked("KINFOLD_RUNS").unwrap_or(1),
-        None => 0..asked("KINFOLD_RUNS").unwrap_or(20),
-    }
-}
-
-#[test]
-fn no_fault_makes_answers_contradict_each_other() {
+fn no_fault_makes_answers_contradict_each_other(seeds: Range<u64>) {
     let (mut answered, mut faults) = (0, 0);
-    for seed in seeds() {
+    for seed in seeds.clone() {
         let plan = Plan {
             nodes: 3 + (seed % 3) as usize,
             copies: if seed % 7 == 0 { 2 } else { 3 },
@@ -113,23 +104,21 @@ fn no_fault_makes_answers_contradict_each_other() {
         faults += world.faults.len();
     }
     println!("{faults} reports");
-    println!("{} answers a run", answered / seeds().count() as u64);
+    println!("{} answers a run", answered / seeds.count() as u64);
 }
+seeded_tests!(no_fault_makes_answers_contradict_each_other, quick: 3, full: 20);
 
-/// A broken variant is noticed within so many runs.
+/// Asserts that one of the first `runs` seeds finds a planted bug.
 fn is_found(variant: Variant, plan: Plan, runs: u64, for_ms: u64) {
-    let wrong = |seed| {
-        // A request that is never answered ends the run.
-        let run = catch_unwind(|| sabotage::with(variant, || play(plan, seed, for_ms).err()));
-        sabotage::clear();
-        run.unwrap_or_else(|_| Some(format!("seed {seed}: a request has no answer")))
-    };
-    let found = (0..runs).find_map(wrong);
-    let found = found.unwrap_or_else(|| panic!("{variant:?} goes unnoticed"));
-    println!("{variant:?}: {found}");
+    assert_found(variant, 0..runs, |seed| {
+        // Some checks, such as that every request gets a response, are assertions of the simulator.
+        let run = catch_unwind(|| play(plan, seed, for_ms).err());
+        run.unwrap_or_else(|_| Some("the simulator panicked".to_owned()))
+    });
 }
 
 #[test]
+#[ignore = "full tier"]
 fn broken_variants_are_found() {
     use Variant::{AnsweredUncommitted, FirstJudgedAnew, ReadOvertakesEntry};
     use Variant::{RefusalNotKept, RefusalUnconfirmed, VersionGoesBack};
@@ -161,5 +150,10 @@ fn what_is_forgotten_is_not_done_again() {
         "{} messages {} moments {} ms",
         world.messages, world.moment, world.now_ms
     );
+}
+
+#[test]
+#[ignore = "full tier"]
+fn expiring_responses_without_a_log_entry_is_found() {
     is_found(Variant::ForgottenAlone, SLOW, 20, 3_600_000);
 }

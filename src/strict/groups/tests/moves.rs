@@ -1,5 +1,7 @@
 //! Nodes that come, go, lose their disks, or get an older copy of them.
 
+use std::ops::Range;
+
 use super::super::super::entry::{Member, Members};
 use super::super::super::id::Partition;
 use super::super::super::sabotage::Variant;
@@ -10,7 +12,8 @@ use super::looks::look;
 use super::outages::leads;
 use super::store::Store;
 use super::world::{Plan, World, id};
-use super::{is_found, play, seeds};
+use super::{is_found, play};
+use crate::tests::seeded_tests;
 
 impl World {
     /// Other nodes should hold the partitions. They hear of it one after the other.
@@ -114,9 +117,8 @@ const MOVES: Plan = Plan {
     ..Plan::ROUGH
 };
 
-#[test]
-fn members_that_come_go_and_are_lost_lose_nothing() {
-    for seed in seeds() {
+fn members_that_come_go_and_are_lost_lose_nothing(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = Plan {
             nodes: 3 + (seed % 4) as usize,
             losses: seed % 3 > 0,
@@ -129,8 +131,10 @@ fn members_that_come_go_and_are_lost_lose_nothing() {
         }
     }
 }
+seeded_tests!(members_that_come_go_and_are_lost_lose_nothing, quick: 2, full: 20);
 
 #[test]
+#[ignore = "full tier"]
 fn broken_copies_are_found() {
     use Variant::{AnswersStayBehind, OldItemsStay, OlderPageTaken};
     for variant in [OldItemsStay, OlderPageTaken, AnswersStayBehind] {
@@ -151,9 +155,8 @@ const FAR_BEHIND: Plan = Plan {
     ..Plan::ROUGH
 };
 
-#[test]
-fn members_that_are_far_behind_catch_up() {
-    for seed in seeds() {
+fn members_that_are_far_behind_catch_up(seeds: Range<u64>) {
+    for seed in seeds {
         let mut world = play(FAR_BEHIND, seed, 6_000).unwrap_or_else(|error| panic!("{error}"));
         if let Err(error) = world.is_laid_out() {
             println!("{}", world.trace.take().unwrap_or_default().join("\n"));
@@ -161,6 +164,7 @@ fn members_that_are_far_behind_catch_up() {
         }
     }
 }
+seeded_tests!(members_that_are_far_behind_catch_up, quick: 2, full: 20);
 
 #[test]
 fn a_table_made_on_one_node_gets_copies_and_gives_them_back() {
@@ -237,15 +241,14 @@ impl World {
 }
 
 /// There are more groups than a node changes or copies at once, so some wait for others.
-#[test]
-fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile() {
+fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile(seeds: Range<u64>) {
     let plan = Plan {
         partitions: 48,
         delay_ms: 40,
         read_ms: 40,
         ..Plan::CALM
     };
-    for seed in seeds() {
+    for seed in seeds {
         let mut world = World::new(plan, seed);
         let victim = (seed % 3) as usize;
         for layout in [vec![0], vec![0, 1, 2]] {
@@ -265,6 +268,7 @@ fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile() {
         world.miss_any();
     }
 }
+seeded_tests!(many_groups_finish_their_changes_whichever_node_is_killed_meanwhile, quick: 2, full: 20);
 
 impl World {
     /// These nodes are the cluster from now on; each hears of it a little later.
@@ -289,8 +293,7 @@ impl World {
 
 /// An operator takes the next node away as soon as the status says that nothing is lacking, while groups
 /// still move to the last one that came.
-#[test]
-fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost() {
+fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost(seeds: Range<u64>) {
     let plan = Plan {
         nodes: 4,
         partitions: 48,
@@ -298,7 +301,7 @@ fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost() {
         read_ms: 30,
         ..Plan::CALM
     };
-    for seed in seeds() {
+    for seed in seeds {
         let mut world = World::new(plan, seed);
         write_all(&mut world, 0);
         for _ in 0..6 {
@@ -337,6 +340,7 @@ fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost() {
         write_all(&mut world, 0);
     }
 }
+seeded_tests!(many_groups_become_whole_again_when_one_disk_after_the_other_is_lost, quick: 2, full: 20);
 
 #[test]
 fn groups_that_have_rested_for_long_replace_a_leader_that_is_removed() {

@@ -10,11 +10,12 @@ use super::super::super::id::Partition;
 use super::super::super::request::{
     Ask, Attempt, Condition, Ends, Name, Request, Response, Verdict,
 };
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::Event;
 use super::clients::key;
 use super::outages::{ask, ask_named, is_done, put, three, value};
 use super::world::{Plan, World};
+use crate::tests::assert_found;
 
 fn add(number: i64) -> Ask {
     Ask::Operate {
@@ -122,10 +123,14 @@ fn each_operation_counts_once() {
     for seed in 0..10 {
         add_at_once(seed).unwrap_or_else(|error| panic!("{error}"));
     }
-    let variant = Variant::ReadOvertakesEntry;
-    let found = sabotage::with(variant, || (0..50).find_map(|seed| add_at_once(seed).err()));
-    println!("{variant:?}: {found:?}");
-    assert!(found.is_some(), "{variant:?} goes unnoticed");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn operation_that_misses_an_applied_entry_is_found() {
+    assert_found(Variant::ReadOvertakesEntry, 0..50, |seed| {
+        add_at_once(seed).err()
+    });
 }
 
 /// Whether a write that comes while a data type works is kept, whichever is first.
@@ -182,7 +187,12 @@ fn keeps_both(seed: u64) -> bool {
 #[test]
 fn an_operation_works_on_what_is_there_in_the_end() {
     assert!((0..20).all(keeps_both));
-    let variant = Variant::OldStateOperated;
-    let keeps_both = sabotage::with(variant, || (0..20).all(keeps_both));
-    assert!(!keeps_both, "{variant:?} goes unnoticed");
+}
+
+#[test]
+#[ignore = "full tier"]
+fn operation_on_stale_state_is_found() {
+    assert_found(Variant::OldStateOperated, 0..20, |seed| {
+        (!keeps_both(seed)).then(|| "a write was lost".to_owned())
+    });
 }

@@ -1,5 +1,6 @@
 //! What clients notice when nodes stop, fail or are cut off.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,8 +13,8 @@ use super::super::super::request::{Item, Verdict};
 use super::super::super::sabotage::{self, Variant};
 use super::super::{Event, Groups};
 use super::clients::key;
-use super::seeds;
 use super::world::{Happening, Plan, World};
+use crate::tests::seeded_tests;
 
 /// Three nodes that hold one group, led by the first.
 pub fn three() -> World {
@@ -181,9 +182,8 @@ fn a_planned_stop_costs_next_to_nothing() {
 
 /// The leader's node stops, and starts again, one after the other as in an upgrade. A client writes at
 /// another node all the while.
-#[test]
-fn no_write_waits_long_while_leaders_stop_in_turn() {
-    for seed in seeds() {
+fn no_write_waits_long_while_leaders_stop_in_turn(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = Plan {
             partitions: 1,
             ..Plan::CALM
@@ -212,6 +212,7 @@ fn no_write_waits_long_while_leaders_stop_in_turn() {
         }
     }
 }
+seeded_tests!(no_write_waits_long_while_leaders_stop_in_turn, quick: 2, full: 20);
 
 #[test]
 fn a_node_alone_changes_nothing_and_says_so() {
@@ -270,25 +271,33 @@ fn who_does_not_reach_the_leader_asks_through_another() {
     assert!(leads(&world, 0), "the others go on as before");
 }
 
+/// Returns what a deposed leader reads after its followers have elected another one.
+fn read_after_vote() -> Option<Bytes> {
+    let mut world = three();
+    let seen = ask(&mut world, 0, &Ask::Get, 1_000);
+    assert_eq!(value(seen), Some(Bytes::from_static(b"first")));
+    world.run_until(world.now_ms + 600_000);
+    // The leader hangs, and hears nothing of what others do meanwhile.
+    let until_ms = world.now_ms + 4_000;
+    world.pause(0, 4_000);
+    world.cuts.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
+    assert!(is_done(&ask(&mut world, 2, &put("second"), 3_900)));
+    world.run_until(until_ms);
+    world.cuts.clear();
+    // It has not missed the others yet either.
+    let leader = world.nodes[0].groups.as_mut().expect("it runs");
+    leader.shell.down.clear();
+    value(ask(&mut world, 0, &Ask::Get, 5_000))
+}
+
 #[test]
 fn who_votes_for_another_leader_vouches_no_more() {
-    let read_after_vote = || {
-        let mut world = three();
-        let seen = ask(&mut world, 0, &Ask::Get, 1_000);
-        assert_eq!(value(seen), Some(Bytes::from_static(b"first")));
-        world.run_until(world.now_ms + 600_000);
-        // The leader hangs, and hears nothing of what others do meanwhile.
-        let until_ms = world.now_ms + 4_000;
-        world.pause(0, 4_000);
-        world.cuts.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
-        assert!(is_done(&ask(&mut world, 2, &put("second"), 3_900)));
-        world.run_until(until_ms);
-        world.cuts.clear();
-        // It has not missed the others yet either.
-        let leader = world.nodes[0].groups.as_mut().expect("it runs");
-        leader.shell.down.clear();
-        value(ask(&mut world, 0, &Ask::Get, 5_000))
-    };
+    assert_eq!(read_after_vote(), Some(Bytes::from_static(b"second")));
+}
+
+#[test]
+#[ignore = "full tier"]
+fn uncounted_term_changes_are_found() {
     assert_eq!(read_after_vote(), Some(Bytes::from_static(b"second")));
     let old = sabotage::with(Variant::TermsUncounted, read_after_vote);
     assert_eq!(old, Some(Bytes::from_static(b"first")));

@@ -9,11 +9,12 @@ use super::super::super::request::{
     Ask, Attempt, Begin, Changed, Condition, Ends, Following, Left, Listed, Listing, Name, Part,
     Request, Response, Verdict, Version,
 };
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::Event;
 use super::clients::key;
 use super::outages::{ask, is_done, put, three, value};
 use super::world::{BEGINNING_US, Plan, World};
+use crate::tests::assert_found;
 
 const TABLE: TableId = TableId(7);
 
@@ -138,12 +139,14 @@ fn a_list_is_one_moment() {
         .map(|seed| lists_are_moments(seed).unwrap_or_else(|error| panic!("{error}")))
         .sum();
     assert!(seen > 300, "{seen}");
-    let variant = Variant::ReadOvertakesEntry;
-    let found = sabotage::with(variant, || {
-        (0..10).find_map(|seed| lists_are_moments(seed).err())
+}
+
+#[test]
+#[ignore = "full tier"]
+fn list_that_misses_an_applied_entry_is_found() {
+    assert_found(Variant::ReadOvertakesEntry, 0..10, |seed| {
+        lists_are_moments(seed).err()
     });
-    println!("{variant:?}: {found:?}");
-    assert!(found.is_some(), "{variant:?} goes unnoticed");
 }
 
 #[test]

@@ -2,18 +2,19 @@
 //! them has.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use super::super::super::history::Told;
 use super::super::super::id::{ItemKey, Partition};
 use super::super::super::request::{Ask, Response, Verdict, Version};
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::Event;
 use super::absent::write_all;
 use super::outages::{ask, is_done, put, three, value};
-use super::seeds;
 use super::world::{BEGINNING_US, Plan, World, id};
+use crate::tests::{assert_found, seeded_tests};
 
 /// Has a node found groups anew without the lost ones, and returns the partitions.
 fn recover(world: &mut World, node: usize, lost: &[usize]) -> Option<Vec<Partition>> {
@@ -221,15 +222,18 @@ fn play(seed: u64) -> Result<(), String> {
     }
 }
 
-#[test]
-fn those_that_are_left_lose_nothing_that_one_of_them_has() {
-    for seed in seeds() {
+fn those_that_are_left_lose_nothing_that_one_of_them_has(seeds: Range<u64>) {
+    for seed in seeds {
         play(seed).unwrap_or_else(|error| panic!("seed {seed}: {error}"));
     }
+}
+seeded_tests!(those_that_are_left_lose_nothing_that_one_of_them_has, quick: 2, full: 20);
+
+#[test]
+#[ignore = "full tier"]
+fn broken_recovery_is_found() {
     for variant in [Variant::FoundedFromLess, Variant::VersionsGivenTwice] {
-        let wrong = |seed| sabotage::with(variant, || play(seed).err());
-        let found = (0..50).find_map(wrong);
-        println!("{variant:?}: {}", found.expect("it is noticed"));
+        assert_found(variant, 0..50, |seed| play(seed).err());
     }
 }
 
@@ -274,9 +278,8 @@ fn copies_of_disks_make_a_cluster_of_their_own() {
 
 /// Each disk is copied at another time, and the copies start one shortly after the other: groups are
 /// founded anew several times, while those of the last time are still being set up.
-#[test]
-fn copies_that_start_one_after_the_other_have_all_items() {
-    for seed in seeds() {
+fn copies_that_start_one_after_the_other_have_all_items(seeds: Range<u64>) {
+    for seed in seeds {
         let nodes = 3 + 2 * (seed % 2) as usize;
         let plan = Plan {
             nodes,
@@ -316,3 +319,4 @@ fn copies_that_start_one_after_the_other_have_all_items() {
         assert_eq!(world.is_laid_out(), Ok(()), "seed {seed}");
     }
 }
+seeded_tests!(copies_that_start_one_after_the_other_have_all_items, quick: 2, full: 20);

@@ -3,6 +3,7 @@
 //! once, and what was refused is not.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -15,12 +16,13 @@ use super::super::super::request::{
     Ask, Attempt, Begin, Condition, Ends, Following, Item, Left, Listing, Name, Part as Shown,
     Refusal, Request, Response, Version,
 };
-use super::super::super::sabotage::{self, Variant};
+use super::super::super::sabotage::Variant;
 use super::super::super::transactions::{HOMES, MAX_PARTS, Part, Transaction};
 use super::super::Event;
 use super::outages::{is_done, put};
 use super::rewinding::rewound;
 use super::world::{BEGINNING_US, Plan, World};
+use crate::tests::{assert_found, seeded_tests};
 
 const TABLE: TableId = TableId(7);
 const HISTORY: Shelf = Shelf([1; 8]);
@@ -447,17 +449,17 @@ fn plan_of(seed: u64) -> Plan {
     }
 }
 
-#[test]
-fn no_fault_makes_or_loses_money() {
+fn no_fault_makes_or_loses_money(seeds: Range<u64>) {
     let (mut done, mut pictures) = (0, 0);
-    for seed in super::seeds() {
+    for seed in seeds.clone() {
         let of_run = play(plan_of(seed), seed).unwrap_or_else(|error| panic!("{error}"));
         (done, pictures) = (done + of_run.0, pictures + of_run.1);
     }
-    let runs = super::seeds().count();
+    let runs = seeds.count();
     println!("{done} moves and {pictures} pictures in {runs} runs");
     assert!(done > 5 * runs && pictures > 10 * runs as u64);
 }
+seeded_tests!(no_fault_makes_or_loses_money, quick: 2, full: 20);
 
 #[test]
 fn a_quiet_bank_moves_much() {
@@ -474,6 +476,7 @@ fn a_quiet_bank_moves_much() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn broken_transactions_are_noticed() {
     for variant in [
         Variant::PictureTakenOnce,
@@ -481,10 +484,7 @@ fn broken_transactions_are_noticed() {
         Variant::ClaimDroppedUndecided,
         Variant::ClaimSettledBlindly,
     ] {
-        let wrong = |seed| sabotage::with(variant, || play(plan_of(seed), seed).err());
-        let found = (0..100).find_map(wrong);
-        println!("{variant:?}: {found:?}");
-        assert!(found.is_some(), "{variant:?} goes unnoticed");
+        assert_found(variant, 0..100, |seed| play(plan_of(seed), seed).err());
     }
 }
 

@@ -1,26 +1,27 @@
 //! Broken variants of the machine that random runs must find. The model finds the others.
 
 use super::runs::{Plan, Trouble, run};
-use crate::sabotage::{self, Variant};
+use crate::sabotage::{Variant, broken};
+use crate::tests::assert_found;
 
 /// The runs that are tried at most. Each variant is found within the first hundred or two.
 const SEEDS: u64 = 3000;
 
-/// Whether such runs find a variant, for the right reason.
-fn is_found(variant: Variant, troubles: &[Trouble], reason: &str) -> bool {
+/// Asserts that such runs find a variant, for the right reason, with a seed that passes without it.
+fn is_found(variant: Variant, troubles: &[Trouble], reason: &str) {
     let plan = Plan {
         nodes: 4,
         voters: 3,
         troubles: troubles.to_vec(),
     };
-    let is_wrong = |seed| {
-        let wrong = sabotage::with(variant, || run(seed, &plan, false));
-        wrong.is_some_and(|text| text.contains(reason))
-    };
-    (0..SEEDS).any(is_wrong)
+    assert_found(variant, 0..SEEDS, |seed| {
+        // Without the variant, a failure for any reason counts.
+        run(seed, &plan, false).filter(|text| text.contains(reason) || !broken(variant))
+    });
 }
 
 #[test]
+#[ignore = "full tier"]
 fn each_broken_variant_is_found() {
     use Trouble::{Change, Crash, SlowDisk, Split, Wipe};
 
@@ -56,9 +57,6 @@ fn each_broken_variant_is_found() {
         (Variant::LeaverForgets, &[Change, Split, Crash], ""),
     ];
     for (variant, troubles, reason) in found {
-        assert!(
-            is_found(variant, troubles, reason),
-            "{variant:?} was not found"
-        );
+        is_found(variant, troubles, reason);
     }
 }

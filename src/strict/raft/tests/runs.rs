@@ -1,17 +1,17 @@
 //! Random runs: faults of every kind, and then a time without any, in which all must come right.
 
+use std::ops::Range;
+
 use super::world::World;
 use crate::entry::{Member, Members};
 use crate::sabotage;
+use crate::tests::seeded_tests;
 
 /// How long faults go on.
 const TROUBLE_MS: u64 = 12_000;
 
 /// How long a group may take to come right after the last fault.
 const RECOVERY_MS: u64 = 10_000;
-
-/// How many runs there are: some seconds of them.
-const SEEDS: u64 = 1000;
 
 /// What may happen to a group.
 #[derive(Clone, Copy, Debug)]
@@ -195,10 +195,9 @@ pub fn run(seed: u64, plan: &Plan, is_loud: bool) -> Option<String> {
     world.promises.wrong
 }
 
-#[test]
-fn groups_agree_whatever_happens() {
+fn groups_agree_whatever_happens(seeds: Range<u64>) {
     sabotage::clear();
-    for seed in 0..SEEDS {
+    for seed in seeds {
         let plan = Plan::of(seed);
         if let Some(wrong) = run(seed, &plan, false) {
             run(seed, &plan, true);
@@ -206,3 +205,4 @@ fn groups_agree_whatever_happens() {
         }
     }
 }
+seeded_tests!(groups_agree_whatever_happens, quick: 100, full: 1000);

@@ -101,6 +101,7 @@ fn check(bounds: Bounds, variants: &[Variant]) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn two_transactions_and_a_reader_have_one_order() {
     let bounds = Bounds {
         pauses: 1,
@@ -111,6 +112,7 @@ fn two_transactions_and_a_reader_have_one_order() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn single_writes_and_strangers_break_no_transaction() {
     let bounds = Bounds {
         plans: &[(1, Plan::Second("a"))],
@@ -130,6 +132,7 @@ fn single_writes_and_strangers_break_no_transaction() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn claims_end_for_their_own_transaction() {
     let bounds = Bounds {
         copies: 1,
@@ -139,6 +142,7 @@ fn claims_end_for_their_own_transaction() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn two_coordinators_of_one_transaction_agree() {
     let bounds = Bounds {
         plans: &[
@@ -163,6 +167,7 @@ fn two_coordinators_of_one_transaction_agree() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn what_is_forgotten_is_not_decided_anew() {
     let bounds = Bounds {
         plans: &[(1, Plan::Both("a"))],
@@ -175,6 +180,7 @@ fn what_is_forgotten_is_not_decided_anew() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn pictures_are_moments() {
     let bounds = Bounds {
         plans: &[(1, Plan::Both("a")), (2, Plan::Picture)],

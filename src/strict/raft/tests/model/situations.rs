@@ -135,6 +135,7 @@ const NO_CLIENTS: Bounds = Bounds {
 };
 
 #[test]
+#[ignore = "full tier"]
 fn members_that_crash_break_no_promise() {
     let bounds = Bounds {
         crashes: 1,
@@ -145,6 +146,7 @@ fn members_that_crash_break_no_promise() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn what_was_answered_is_seen_by_the_next_leader() {
     let bounds = Bounds {
         writer: Some(0),
@@ -155,6 +157,7 @@ fn what_was_answered_is_seen_by_the_next_leader() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn what_was_answered_is_seen_by_the_last_leader() {
     let bounds = Bounds {
         writer: Some(1),
@@ -165,6 +168,7 @@ fn what_was_answered_is_seen_by_the_last_leader() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn one_poll_is_enough_for_what_was_answered() {
     let bounds = Bounds {
         crashes: 1,
@@ -177,6 +181,7 @@ fn one_poll_is_enough_for_what_was_answered() {
 
 /// Figure 3.7 of the thesis.
 #[test]
+#[ignore = "full tier"]
 fn old_entries_are_committed_by_new_ones() {
     let bounds = Bounds {
         elections: &[0, 2, 0, 0, 2],
@@ -188,6 +193,7 @@ fn old_entries_are_committed_by_new_ones() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn members_change_by_the_will_of_the_old_and_the_new() {
     let bounds = Bounds {
         elections: &[0, 0, 2],
@@ -199,6 +205,7 @@ fn members_change_by_the_will_of_the_old_and_the_new() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_vote_that_is_lent_counts_once() {
     let bounds = Bounds {
         elections: &[0, 0, 1],
@@ -211,6 +218,7 @@ fn a_vote_that_is_lent_counts_once() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn who_keeps_the_log_alone_serves_nobody() {
     let bounds = Bounds {
         elections: &[0, 3],
@@ -224,6 +232,7 @@ fn who_keeps_the_log_alone_serves_nobody() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_majority_has_items() {
     let bounds = Bounds {
         elections: &[0, 1],
