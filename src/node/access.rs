@@ -13,7 +13,7 @@ impl Node {
     /// How long no other member has given a sign of life; none where there is no other member.
     pub fn silent_for(&self) -> Option<Duration> {
         let now_ms = self.ports.clock.now().monotonic_ms;
-        let silent_ms = lock(&self.machine).membership().silent_ms(now_ms)?;
+        let silent_ms = self.machine.lock().membership().silent_ms(now_ms)?;
         Some(Duration::from_millis(silent_ms))
     }
 
@@ -21,7 +21,7 @@ impl Node {
     /// which keys are valid.
     pub fn is_catching_up(&self) -> bool {
         let now_ms = self.ports.clock.now().monotonic_ms;
-        lock(&self.machine).membership().is_catching_up(now_ms)
+        self.machine.lock().membership().is_catching_up(now_ms)
     }
 
     /// Admits a request that uses this, if all limits allow it.
@@ -38,6 +38,6 @@ impl Node {
 
     /// Tells the other nodes how closed this node is.
     pub fn set_posture(&self, posture: Posture) {
-        lock(&self.machine).set_posture(posture);
+        self.machine.lock().set_posture(posture);
     }
 }

@@ -163,7 +163,7 @@ pub(super) fn joined<T>(result: Result<T, tokio::task::JoinError>) -> Result<T, 
 impl Node {
     /// Pauses after so many items were restored, so that clients come first.
     pub async fn rest_after_restoring(&self, items: usize) {
-        let rest_ms = lock(&self.machine).rest_after_restoring_ms(items);
+        let rest_ms = self.machine.lock().rest_after_restoring_ms(items);
         if rest_ms > 0 {
             tokio::time::sleep(Duration::from_millis(rest_ms)).await;
         }
@@ -171,7 +171,7 @@ impl Node {
 
     /// Sets how this node keeps its replicas. Work that is under way goes on.
     pub fn set_upkeep(&self, upkeep: Upkeep) {
-        lock(&self.machine).set_upkeep(upkeep);
+        self.machine.lock().set_upkeep(upkeep);
     }
 
     /// Changes the catalog for this node itself, carries out the effects, and waits until the
@@ -191,7 +191,7 @@ impl Node {
         decision: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
     ) -> Result<T, AdminError> {
         let (result, effects, record) = {
-            let mut machine = lock(&self.machine);
+            let mut machine = self.machine.lock();
             let now = self.ports.clock.now();
             let (result, effects) = decision(&mut machine, now);
             (result, effects, machine.record())
@@ -367,7 +367,7 @@ impl Node {
         let _turn = self.changing.lock().await;
         self.ready_to_change()?;
         let found = {
-            let machine = lock(&self.machine);
+            let machine = self.machine.lock();
             let mut members = machine.membership().members();
             members
                 .find(|known| *known.name == *member || known.node.to_string() == member)

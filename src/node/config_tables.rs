@@ -101,7 +101,7 @@ async fn keep_editing(
     loop {
         let Some(node) = node.upgrade() else { return };
         let mut pause = READY_POLL;
-        let is_ready = lock(&node.machine).readiness().is_ok();
+        let is_ready = node.machine.lock().readiness().is_ok();
         let is_early = node.has_silent_seeds();
         if is_ready && (!is_early || node.now_ms() >= again_ms) {
             let (now, waits) = node.known_to_all(&config);
@@ -140,7 +140,7 @@ async fn keep_editing(
 impl Node {
     /// Whether seeds have not answered for which strict tables may have to wait.
     fn has_silent_seeds(&self) -> bool {
-        !lock(&self.machine).membership().silent_seeds().is_empty()
+        !self.machine.lock().membership().silent_seeds().is_empty()
     }
 
     /// Whether the tables of the config file are about to be made, so that clients should wait. They
@@ -218,7 +218,7 @@ impl Node {
                 definition: definition.clone(),
                 seen: None,
             };
-            if let Err(refused) = lock(&self.machine).membership().all_know(&change) {
+            if let Err(refused) = self.machine.lock().membership().all_know(&change) {
                 waits = Some(refused);
                 if definition.is_strict() {
                     return false;

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::tally::{Pair, Tally};
-use super::{AdminError, Modules, Node, lock};
+use super::{AdminError, Modules, Node};
 use crate::clock::Clock;
 use crate::protocol::catalog::{Digest, Lawfulness, ModuleInfo, Table};
 use crate::protocol::effect::{Page, PageAsk, PageItem, Place};
@@ -206,7 +206,7 @@ impl Node {
 
     /// How many partitions there are.
     pub fn partition_count(&self) -> u32 {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let ring = machine.reading_ring();
         ring.map_or(0, |ring| ring.layout().partitions())
     }

@@ -220,7 +220,7 @@ impl Node {
 
     /// All groups, none of which has been asked yet.
     fn groups_at(&self, places: Vec<From>) -> Vec<Group> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let group = |(partition, place)| Group {
             partition: Partition(partition),
             place,

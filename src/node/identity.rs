@@ -1,7 +1,7 @@
 //! The node's identity, for admission, which decides whether a node may take part; and the tables
 //! that a node brings along when it changes clusters.
 
-use super::{Node, lock};
+use super::Node;
 use crate::protocol::catalog::Catalog;
 use crate::protocol::membership::admission::{Past, Testimony};
 use crate::protocol::membership::{Fault, Status};
@@ -9,17 +9,17 @@ use crate::protocol::membership::{Fault, Status};
 impl Node {
     /// What this node says about a name to a node that starts under it.
     pub fn testify(&self, name: &str) -> Testimony {
-        lock(&self.machine).testify(name)
+        self.machine.lock().testify(name)
     }
 
     /// Keeps the node out of the cluster, for this reason.
     pub fn keep_out(&self, fault: Fault) {
-        lock(&self.machine).keep_out(fault);
+        self.machine.lock().keep_out(fault);
     }
 
     /// What the node is at present, with what its directory remembered at its start.
     pub fn past(&self, at_start: Option<&Past>) -> Past {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let membership = machine.membership();
         let me = membership.me();
         let others = membership
@@ -39,14 +39,14 @@ impl Node {
 
     /// Whether the node has learnt that its strict tables are an older copy, and has to start again.
     pub fn is_strict_outdated(&self) -> bool {
-        lock(&self.machine).is_strict_outdated()
+        self.machine.lock().is_strict_outdated()
     }
 
     /// Adds the tables and reconcilers of another catalog whose names this cluster has never known.
     /// What was deleted here stays deleted.
     pub fn bring_along(&self, catalog: &Catalog) {
         let effects = {
-            let mut machine = lock(&self.machine);
+            let mut machine = self.machine.lock();
             let now = self.ports.clock.now();
             let bring = |here: &mut Catalog| {
                 for (name, reconciler) in catalog.reconcilers() {

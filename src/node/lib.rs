@@ -30,6 +30,7 @@ mod history;
 mod holdings;
 mod identity;
 mod indexes;
+mod machine_lock;
 pub mod metrics;
 pub mod names;
 mod no_modules;
@@ -54,6 +55,7 @@ use tokio::sync::oneshot;
 pub use admin::{AdminError, Upload, UploadTerms};
 pub use config_tables::ConfigTables;
 pub use history::Recorded;
+use machine_lock::MachineLock;
 pub use no_modules::NoModules;
 pub use recovering::Recovered;
 pub use strict::{Lacking, StrictView};
@@ -150,7 +152,7 @@ pub struct Node {
     /// The node itself: the store and the guests call back on their own threads.
     this: Weak<Node>,
     name: Arc<str>,
-    machine: Mutex<Machine>,
+    machine: MachineLock,
     ports: Ports,
     /// When it was made, in microseconds since 1970.
     started_us: u64,
@@ -215,7 +217,8 @@ fn shuts_down() -> Response {
     Response::Refused(Refusal::NotReady("it is shutting down".to_owned()))
 }
 
-/// Locks even if a panic poisoned the lock: the data is whole, since each step is taken to its end.
+/// Locks a mutex and ignores poisoning. Only the machine can be left half-updated, and [`MachineLock`]
+/// stops the process then.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -239,7 +242,7 @@ impl Node {
         Arc::new_cyclic(|this| Node {
             this: this.clone(),
             name,
-            machine: Mutex::new(machine),
+            machine: MachineLock::new(machine),
             started_us: ports.clock.now().wall_us,
             ports,
             shares: Mutex::default(),
@@ -320,7 +323,7 @@ impl Node {
         // A call within this one, should a port make one, finds empty lists.
         let mut hands = HANDS.take();
         {
-            let mut machine = lock(&self.machine);
+            let mut machine = self.machine.lock();
             // Read under the lock: the machine's time must not run backwards.
             let now = self.ports.clock.now();
             machine.step_all(now, inputs, &mut hands.effects);
@@ -348,7 +351,7 @@ impl Node {
     fn go_on(&self, Hands { effects, known }: &mut Hands) {
         self.carry_out(effects, known);
         while !known.is_empty() {
-            let mut machine = lock(&self.machine);
+            let mut machine = self.machine.lock();
             // Immediate replies count at the machine's present time.
             let now = machine.now();
             machine.step_all(now, known.drain(..), effects);
@@ -486,7 +489,7 @@ impl Node {
     }
 
     fn log_members(&self) {
-        let members = changes::members(&lock(&self.machine));
+        let members = changes::members(&self.machine.lock());
         let mut told = lock(&self.told_members);
         changes::log_members(&told, &members);
         *told = members;
@@ -494,7 +497,7 @@ impl Node {
 
     fn refresh_catalog(&self) {
         let (tables, catalog) = {
-            let machine = lock(&self.machine);
+            let machine = self.machine.lock();
             (
                 machine.tables().clone(),
                 Arc::new(machine.catalog().clone()),
@@ -533,7 +536,7 @@ impl Node {
     pub fn partition(&self, table: &str, partition_key: &[u8]) -> Partition {
         let known = self.partitions.get().copied();
         let partitions = known.or_else(|| {
-            let machine = lock(&self.machine);
+            let machine = self.machine.lock();
             let partitions = machine.ring()?.layout().partitions();
             // A node that is not ready may still find itself in another cluster.
             if machine.readiness().is_ok() {
@@ -554,18 +557,18 @@ impl Node {
     /// Whether this node holds all that it should. It does not while peers fill it after its disk
     /// lost something.
     pub fn is_filled(&self) -> bool {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         machine.membership().cluster().is_some() && machine.membership().is_filled()
     }
 
     /// Whether this node founded its cluster since it started.
     pub fn has_founded(&self) -> bool {
-        lock(&self.machine).membership().has_founded()
+        self.machine.lock().membership().has_founded()
     }
 
     /// How many requests, forwarded ones included, have no answer yet.
     pub fn waiting(&self) -> usize {
-        let unanswered = lock(&self.machine).unanswered();
+        let unanswered = self.machine.lock().unanswered();
         unanswered.max(lock(&self.waiting).len() + lock(&self.strict).len())
     }
 

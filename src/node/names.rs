@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::{AdminError, Node, lock};
+use super::{AdminError, Node};
 use crate::protocol::catalog::{Applied, CatalogChange, TableDefinition};
 use crate::protocol::groups::StrictItem;
 use crate::protocol::id::{ItemKey, Partition, TableId};
@@ -168,7 +168,7 @@ fn is_undone(error: &AdminError) -> bool {
 impl Node {
     /// Whether strict items can be used, also while there is no strict table.
     pub fn has_strict_groups(&self) -> bool {
-        self.catalog().has_strict() || lock(&self.machine).has_strict_groups()
+        self.catalog().has_strict() || self.machine.lock().has_strict_groups()
     }
 
     pub(super) fn now_ms(&self) -> u64 {
@@ -220,7 +220,7 @@ impl Node {
             unreachable!("only tables are made");
         };
         // What is refused anyway needs no name.
-        lock(&self.machine).membership().all_know(&change)?;
+        self.machine.lock().membership().all_know(&change)?;
         self.catalog().needs(&change)?;
         let (name, definition) = (name.clone(), definition.clone());
         let claim = match self.take_name(&name, &definition, until_ms).await? {
@@ -316,7 +316,7 @@ impl Node {
         until_ms: u64,
     ) -> Result<Named, AdminError> {
         let is_strict = definition.is_strict();
-        if !is_strict && !lock(&self.machine).has_strict_groups() {
+        if !is_strict && !self.machine.lock().has_strict_groups() {
             return Ok(Named::Unasked);
         }
         let until_ms = match is_strict {
@@ -415,7 +415,7 @@ impl Node {
 
     /// A table was deleted, in this life of its name: another one may have the name.
     async fn free_name(&self, name: &str, life: u64) -> Result<(), AdminError> {
-        if !lock(&self.machine).has_strict_groups() {
+        if !self.machine.lock().has_strict_groups() {
             return Ok(());
         }
         let until_ms = self.now_ms() + TIMEOUT_MS;

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{AdminError, Node, lock};
+use super::{AdminError, Node};
 use crate::protocol::id::NodeId;
 use crate::protocol::membership::{RemoveRefused, Status};
 use crate::protocol::message::Refusal;
@@ -47,7 +47,7 @@ impl Node {
 
     /// The members of these names or ids, none of which may be up, while all others have to be.
     fn lost_members(&self, lost: &[&str]) -> Result<Vec<(NodeId, Arc<str>)>, AdminError> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let membership = machine.membership();
         let mut found = Vec::new();
         for name in lost {
@@ -80,13 +80,16 @@ impl Node {
     /// Has strict tables go on without these nodes.
     async fn found_anew(&self, lost: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
         let recover = |lost| {
-            let effects = lock(&self.machine).recover_strict(self.ports.clock.now(), lost);
+            let effects = self
+                .machine
+                .lock()
+                .recover_strict(self.ports.clock.now(), lost);
             self.perform(effects);
         };
         recover(Some(lost));
         let recovered = async {
             loop {
-                if let Some(partitions) = lock(&self.machine).strict_recovered() {
+                if let Some(partitions) = self.machine.lock().strict_recovered() {
                     return partitions;
                 }
                 tokio::time::sleep(LOOK).await;

@@ -89,7 +89,7 @@ impl Node {
     /// Whether every member's release offers `what`, which came together with lists; if not, the
     /// refusal for the client.
     pub fn offers(&self, what: &str) -> Result<(), Refusal> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let older = machine.membership().older_than(MANY_SINCE);
         let names: Vec<&str> = older.map(|member| &*member.name).collect();
         if names.is_empty() {
@@ -106,7 +106,7 @@ impl Node {
     /// own time before it has heard them.
     pub fn shared_us(&self) -> u64 {
         let now = self.ports.clock.now();
-        lock(&self.machine).shared_us(now)
+        self.machine.lock().shared_us(now)
     }
 
     /// Lists the items that changed.

@@ -5,7 +5,7 @@
 
 use std::sync::atomic::Ordering;
 
-use super::{Node, lock};
+use super::Node;
 
 impl Node {
     /// Whether the node can serve, or why not yet.
@@ -13,7 +13,7 @@ impl Node {
         if self.draining.load(Ordering::Relaxed) {
             return Err("it is shutting down".to_owned());
         }
-        lock(&self.machine).readiness()?;
+        self.machine.lock().readiness()?;
         match self.is_making_tables() {
             true => Err("it makes the tables of its config file".to_owned()),
             false => Ok(()),
@@ -37,7 +37,7 @@ impl Node {
     /// Does the same, but leaves out what operators decided.
     pub(super) fn fitness(&self) -> Result<(), String> {
         self.readiness()?;
-        lock(&self.machine).invitation()
+        self.machine.lock().invitation()
     }
 
     /// Sends clients to other nodes for good, and still serves all that come.
@@ -63,7 +63,7 @@ impl Node {
     /// Refuses new requests; those in hand are finished.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Relaxed);
-        lock(&self.machine).drain();
+        self.machine.lock().drain();
         self.watchers.end();
         self.followers.end();
     }

@@ -121,7 +121,7 @@ impl Node {
 
     /// How many copies the items of strict tables have at present, and how many they should have.
     pub fn strict_copies(&self) -> (u32, u32) {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let Some(layout) = machine.membership().layout() else {
             return (1, 1);
         };
@@ -131,7 +131,7 @@ impl Node {
 
     /// How strict tables are in the whole cluster, which asks the other nodes; none if there are none.
     pub async fn strict_view(&self) -> Option<StrictView> {
-        let (look, effects) = lock(&self.machine).look_at_strict(self.ports.clock.now());
+        let (look, effects) = self.machine.lock().look_at_strict(self.ports.clock.now());
         self.perform(effects);
         let look = match look {
             StrictLook::Nothing => return None,
@@ -158,7 +158,7 @@ impl Node {
 
     /// What a look found, with the nodes' names; none while it is under way.
     fn strict_seen(&self, look: u64) -> Option<StrictView> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let name_of = |node: &NodeId| {
             let member = machine.membership().member(*node);
             member.map_or_else(|| Arc::from(node.to_string()), |member| member.name.clone())
@@ -177,12 +177,12 @@ impl Node {
     /// once when it stops.
     pub async fn hand_over(&self) {
         let effects = {
-            let mut machine = lock(&self.machine);
+            let mut machine = self.machine.lock();
             machine.hand_over(self.ports.clock.now())
         };
         self.perform(effects);
         let handed_over = async {
-            while !lock(&self.machine).has_handed_over() {
+            while !self.machine.lock().has_handed_over() {
                 tokio::time::sleep(LOOK).await;
             }
         };

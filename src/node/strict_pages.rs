@@ -6,7 +6,7 @@
 
 use std::sync::{Arc, mpsc};
 
-use super::{Node, lock};
+use super::Node;
 use crate::protocol::catalog::Table;
 use crate::protocol::effect::{GuestReply, Page, PageAsk, PageItem, Place, StoreError};
 use crate::protocol::groups::{StrictItem, forms};
@@ -150,7 +150,7 @@ impl Node {
 
     /// The node that leads a partition of strict tables, as far as this one knows.
     pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
-        lock(&self.machine).strict_leader(partition)
+        self.machine.lock().strict_leader(partition)
     }
 }
 

@@ -1,8 +1,7 @@
 //! The node's own tasks: one takes in inputs, and one ticks.
 //!
-//! Promises: both go on until the node is dropped, also after a step that panicked. Such a panic is
-//! a bug: what the step was about is lost, like a message, but a node that answered no client any
-//! more would be worse. Inputs are taken in in the order in which they came.
+//! Both run until the node is dropped, and inputs are processed in arrival order. A panic inside a step
+//! stops the process (see `machine_lock.rs`). After any other panic the task is restarted.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, Weak};
@@ -98,8 +97,8 @@ where
         }
         tracing::error!(
             %error,
-            "a step of the node failed, which is a bug: please report it. What it was about is \
-             lost, and its clients get no answer; the node goes on"
+            "a task of the node panicked outside the state machine and was restarted; requests that \
+             it was handling get no response. Please report this bug with the log"
         );
     }
 }
@@ -127,7 +126,7 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
         ticks.tick().await;
         let Some(node) = node.upgrade() else { return };
         node.step(Input::Tick);
-        let now_ms = lock(&node.machine).now().monotonic_ms;
+        let now_ms = node.machine.lock().now().monotonic_ms;
         if now_ms >= told_used_ms + TELL_USED_MS {
             told_used_ms = now_ms;
             let used = lock(&node.shares).tell();
@@ -137,13 +136,13 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
         }
         if now_ms >= looked_ms + LOOK_MS {
             looked_ms = now_ms;
-            let reach = changes::reach(&lock(&node.machine));
+            let reach = changes::reach(&node.machine.lock());
             changes::log_reach(&reached, &reach);
             reached = reach;
         }
         node.tell_readiness(&mut reason);
         if !told {
-            let cluster = lock(&node.machine).membership().cluster();
+            let cluster = node.machine.lock().membership().cluster();
             if let Some(cluster) = cluster {
                 tracing::info!(node = %node.name, %cluster, "in a cluster");
                 lock(&joined)(cluster);
@@ -156,7 +155,7 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
 impl Node {
     /// Whether this is the first node that is up, which looks after strict tables for all.
     pub fn is_first_up(&self) -> bool {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let me = machine.membership().me().node;
         let is_first = |node: NodeId| node >= me || !machine.is_up(node);
         machine.has_strict_groups()
@@ -168,6 +167,8 @@ impl Node {
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeMap;
+    use std::panic::{AssertUnwindSafe, catch_unwind};
+    use std::process::Command;
     use std::sync::atomic::{AtomicBool, Ordering};
 
     use bytes::Bytes;
@@ -178,8 +179,9 @@ mod tests {
     use crate::metrics::Metrics;
     use crate::protocol::catalog::{QuorumSize, TableDefinition};
     use crate::protocol::context::Context;
-    use crate::protocol::effect::Address;
-    use crate::protocol::id::{ItemKey, NodeId};
+    use crate::protocol::effect::{Address, RequestId};
+    use crate::protocol::groups::StrictItem;
+    use crate::protocol::id::{ItemKey, NodeId, Partition, TableId};
     use crate::protocol::machine::Machine;
     use crate::protocol::membership::{Identity, Pace};
     use crate::protocol::message::{Ask, ItemRequest, Message, Response};
@@ -214,7 +216,8 @@ mod tests {
         }
     }
 
-    fn node(clock: Arc<Breaking>) -> Arc<Node> {
+    /// Starts a node. Once `dice_break` is set, the next step that draws a random number panics.
+    fn node(clock: Arc<Breaking>, dice_break: Arc<AtomicBool>) -> Arc<Node> {
         let identity = Identity {
             name: "n1".into(),
             node: NodeId::of("n1"),
@@ -234,7 +237,10 @@ mod tests {
             None,
             7,
             clock.now(),
-            Box::new(move || dice.next_u64()),
+            Box::new(move || {
+                assert!(!dice_break.swap(false, Ordering::SeqCst), "planted panic");
+                dice.next_u64()
+            }),
         );
         let ports = Ports {
             clock,
@@ -284,10 +290,66 @@ mod tests {
         node.item(request).await
     }
 
+    /// Tells a child process of the test below where to panic.
+    const PANIC_IN: &str = "KINFOLD_TEST_PANIC_IN";
+
+    /// Makes a step panic in the given task. Returns only if the process survives that.
+    async fn panic_in(task: &str) {
+        crate::logging::init("error", crate::logging::LogFormat::Text).expect("a log");
+        let breaks = Arc::new(AtomicBool::new(false));
+        let node = node(Arc::default(), breaks.clone());
+        until(|| node.readiness().is_ok()).await;
+        breaks.store(true, Ordering::SeqCst);
+        let item = StrictItem {
+            partition: Partition(0),
+            key: ItemKey::new(TableId(1), b"ann", None),
+            ask: crate::protocol::strict::request::Ask::Get,
+            attempt: None,
+            timeout_ms: 1_000,
+        };
+        // A strict request draws its id, and a tick draws the time of the next gossip round. The runtime
+        // has one thread, so no tick runs between these lines.
+        match task {
+            "handler" => {
+                let step = || {
+                    node.step(Input::Strict {
+                        request: RequestId(0),
+                        item: Box::new(item),
+                    })
+                };
+                assert!(catch_unwind(AssertUnwindSafe(step)).is_err());
+            }
+            "inbox" => drop(node.strict(item)),
+            _ => {}
+        }
+        until(|| !breaks.load(Ordering::SeqCst)).await;
+    }
+
     #[tokio::test]
-    async fn a_step_that_panics_ends_neither_task() {
+    async fn panic_inside_a_step_stops_the_process() {
+        if let Ok(task) = std::env::var(PANIC_IN) {
+            return panic_in(&task).await;
+        }
+        for task in ["handler", "inbox", "tick"] {
+            let child = Command::new(std::env::current_exe().expect("the test binary"))
+                .args([
+                    "--exact",
+                    "tasks::tests::panic_inside_a_step_stops_the_process",
+                ])
+                .env(PANIC_IN, task)
+                .output()
+                .expect("the child starts");
+            let log = String::from_utf8_lossy(&child.stderr);
+            assert_eq!(child.status.code(), Some(70), "{task}: {log}");
+            assert!(log.contains("planted panic"), "{task}: {log}");
+            assert!(log.contains("Restart the node"), "{task}: {log}");
+        }
+    }
+
+    #[tokio::test]
+    async fn panic_outside_a_step_ends_neither_task() {
         let clock = Arc::new(Breaking::default());
-        let node = node(clock.clone());
+        let node = node(clock.clone(), Arc::default());
         until(|| node.readiness().is_ok()).await;
         let definition = TableDefinition {
             n: 1,

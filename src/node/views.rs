@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::{ModuleFigures, Node, Trouble, lock};
+use super::{ModuleFigures, Node, Trouble};
 use crate::format::release;
 use crate::logging;
 use crate::metrics::{self, Family, NodeState, Samples};
@@ -111,7 +111,7 @@ impl Node {
 
     /// This node's view of the cluster.
     pub fn cluster_view(&self) -> ClusterView {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let membership = machine.membership();
         let me = membership.me().node;
         let layout = membership.layout();
@@ -179,14 +179,14 @@ impl Node {
     /// The number of partitions, and of nodes that hold each. Both are fixed when the cluster is
     /// founded. None before they are known.
     pub fn shape(&self) -> Option<(u32, u32)> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let layout = machine.membership().layout()?;
         Some((layout.partitions(), layout.replicas()))
     }
 
     /// Which nodes hold an item; none before a layout is known, or if there is no such table.
     pub fn ring_view(&self, table: &str, partition_key: &[u8]) -> Option<RingView> {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let definition = machine.tables().get(table)?.definition.clone();
         let ring = machine.reading_ring()?;
         let position = Position::of(table, partition_key);
@@ -216,7 +216,7 @@ impl Node {
     /// Which nodes own which partitions; none before a layout is known.
     pub fn owners_view(&self) -> Option<OwnersView> {
         let (cluster, layout, nodes) = {
-            let machine = lock(&self.machine);
+            let machine = self.machine.lock();
             let layout = machine.reading_ring()?.layout().clone();
             let membership = machine.membership();
             let named = |node: &NodeId| match membership.member(*node) {
@@ -259,7 +259,7 @@ impl Node {
 
     /// Everything that `/metrics` shows, as Prometheus text.
     pub fn metrics_text(&self) -> String {
-        let counters = lock(&self.machine).counters();
+        let counters = self.machine.lock().counters();
         let cluster = self.cluster_view();
         let of_members = |name, help, samples| Family {
             name,

@@ -72,7 +72,7 @@ impl Watchers {
 impl Node {
     /// Begins to wait for changes of an item. Call this before you read it.
     pub fn watch(&self, partition: Partition, key: &ItemKey) -> Watch<'_> {
-        let is_here = lock(&self.machine).holds_strict(partition);
+        let is_here = self.machine.lock().holds_strict(partition);
         let mut items = lock(&self.watchers.items);
         let changed = items.entry(key.clone()).or_default().clone();
         self.watchers.count.store(items.len(), Ordering::Relaxed);

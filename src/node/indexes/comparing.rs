@@ -11,6 +11,7 @@ use tokio::time::Instant;
 
 use super::building::rest;
 use super::{about, at_once, chore, question, upkeep};
+use crate::Node;
 use crate::protocol::catalog::Table;
 use crate::protocol::groups::{StrictItem, derivations};
 use crate::protocol::id::{ItemKey, Partition};
@@ -20,7 +21,6 @@ use crate::protocol::scan::KeyRange;
 use crate::protocol::strict::derived::Chore;
 use crate::protocol::strict::derived::index::{Entry, Index, home};
 use crate::protocol::strict::request::{Ask, Item, Part};
-use crate::{Node, lock};
 
 /// How often all indexes are compared, and how soon after a start.
 const EVERY: Duration = Duration::from_secs(24 * 3_600);
@@ -55,7 +55,7 @@ pub async fn compare(node: Weak<Node>) {
 
 impl Node {
     fn removed_members(&self) -> usize {
-        let machine = lock(&self.machine);
+        let machine = self.machine.lock();
         let members = machine.membership().members();
         members.filter(|it| it.status == Status::Removed).count()
     }
