@@ -18,12 +18,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::super::entry::{Command, Index, Member, Members, Term};
+use super::super::entry::{Index, Member, Members, Term};
 use super::super::id::{NodeId, Partition};
 use super::super::judge::AHEAD_US;
 use super::super::request::Version;
 use super::super::sabotage::{Variant, broken};
 use super::super::storage::{Commit, Copied, Lack, Saved, State, StrictReply, StrictRequest, Vote};
+use super::super::well_formed::in_range;
 use super::Groups;
 use super::dropping::Drops;
 use super::founding::{Founded, Means};
@@ -54,6 +55,11 @@ pub(in super::super) struct Anew {
 }
 
 impl Anew {
+    /// Returns true if the log position and the version offset are within bounds.
+    pub fn is_well_formed(&self) -> bool {
+        in_range(&[self.since.0, self.since.1, self.offset])
+    }
+
     /// The group's items from before have this version, if theirs is lower.
     pub fn version(&self) -> Version {
         Version(self.since.0 + self.offset)
@@ -163,33 +169,22 @@ impl Renewal {
                 ..Group::founded(saved.group, Members::default(), 0)
             };
         }
-        let forgotten_us = saved.tail.iter().map(|entry| match entry.command {
-            Command::Forget { before_us } => before_us,
-            _ => 0,
-        });
-        let (mut ended, mut adopted) = (saved.ended.clone(), saved.adopted.clone());
+        let mut state = saved.state();
         for entry in &saved.tail {
-            match &entry.command {
-                Command::Drop(dropped) => {
-                    ended.take(dropped);
-                    adopted.remove(&dropped.table);
-                }
-                Command::Adopt(next) => drop(adopted.insert(next.derivation.table, next.clone())),
-                _ => {}
-            }
+            state.apply(entry, saved.lack.as_ref());
         }
         let members = Members {
             voters: vec![me],
             ..Members::default()
         };
         Saved {
-            ended,
-            adopted,
+            ended: state.ended,
+            adopted: state.adopted,
             vote: Vote {
                 term: saved.vote.term.max(anew.since.1),
                 given_to: None,
             },
-            forgotten_us: forgotten_us.fold(saved.forgotten_us, u64::max),
+            forgotten_us: state.forgotten_us,
             applied: anew.since,
             first: anew.since.0 + 1,
             ..Group::founded(saved.group, members, anew.offset)

@@ -1,5 +1,6 @@
 //! Nodes that are away: others keep the log for them, and give back what they led.
 
+use std::ops::Range;
 use std::sync::Arc;
 
 use super::super::super::entry::{Member, Members, Term};
@@ -11,8 +12,9 @@ use super::super::messages::Talk;
 use super::clients::key;
 use super::looks::look;
 use super::outages::{ask, is_done, leads, put};
+use super::play;
 use super::world::{Plan, World, id};
-use super::{play, seeds};
+use crate::tests::seeded_tests;
 
 const FIVE: Plan = Plan {
     nodes: 5,
@@ -106,7 +108,7 @@ fn writes_go_on_without_two_of_five_nodes() {
     write_all(&mut world, 4);
     let copy = &world.nodes[keeper].store.groups[&Partition(0)];
     assert!(
-        copy.items.is_empty() && copy.applied.0 > 0,
+        copy.items.is_empty() && copy.state.applied.0 > 0,
         "it has the log alone"
     );
 
@@ -150,7 +152,7 @@ fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     let keeper = members(&world).logs[0].node.0 as usize - 1;
     world.crash(keeper);
     let kept = &world.nodes[keeper].store.groups[&Partition(0)];
-    assert_eq!(kept.members.voters, []);
+    assert_eq!(kept.state.members.voters, []);
     world.run_until(world.now_ms + 200);
     world.crash(0);
     world.start(keeper);
@@ -197,7 +199,7 @@ fn a_node_that_has_let_go_of_its_members_asks_for_them() {
     world.crash(2);
     let copy = world.nodes[2].store.groups.get_mut(&Partition(0));
     let copy = copy.expect("it is a member");
-    (copy.members, copy.lack) = (Members::default(), Some(Lack::Everything));
+    (copy.state.members, copy.lack) = (Members::default(), Some(Lack::Everything));
     world.start(2);
     write_all(&mut world, 0);
     assert_eq!(world.nodes[2].store.groups[&Partition(0)].lack, None);
@@ -297,9 +299,8 @@ const ABSENCES: Plan = Plan {
     ..Plan::ROUGH
 };
 
-#[test]
-fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other() {
-    for seed in seeds() {
+fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other(seeds: Range<u64>) {
+    for seed in seeds {
         let plan = Plan {
             nodes: 4 + (seed % 3) as usize,
             copies: if seed % 4 == 0 { 5 } else { 3 },
@@ -314,3 +315,4 @@ fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other() {
         }
     }
 }
+seeded_tests!(nodes_that_are_away_for_long_make_no_answers_contradict_each_other, quick: 2, full: 20);
