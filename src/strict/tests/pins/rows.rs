@@ -118,7 +118,8 @@ fn pin_indexes(pins: &mut Pins) {
         ..item()
     };
     for (name, is_local) in [("global", false), ("local", true)] {
-        let entry = secondary_index(is_local).key(&key(), &document);
+        let definition = secondary_index(is_local);
+        let entry = definition.key(&key(), &document);
         let entry = entry.expect("valid fields").expect("the item is indexed");
         pins.bytes(&format!("index-key {name}"), entry.as_bytes());
         if !is_local {
