@@ -407,6 +407,8 @@ fn response_from_another_node_leaves_the_request_pending() {
     let mut alone = Alone::new();
     let (asked, machine) = (NodeId::of("b"), &mut alone.machine);
     let id = io!(machine).ask(asked, crate::io::Asked::Nothing, |id| Message::Probe { id });
+    // The peer has no address, and the request must not fail for that reason.
+    while machine.desk.next_errand().is_some() {}
     let (from, message) = (NodeId::of("c"), Message::WriteAnswer { id, answer: Ok(()) });
     alone.step(Input::Peer { from, message });
     assert_eq!(alone.machine.desk.awaited_node(id), Some(asked));
