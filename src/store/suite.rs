@@ -10,6 +10,7 @@ use std::sync::{Arc, mpsc};
 
 use bytes::Bytes;
 use proptest::prelude::*;
+use proptest::test_runner::RngSeed;
 use tempfile::TempDir;
 
 mod agree;
@@ -41,6 +42,45 @@ use crate::protocol::replica::{Draft, Mutation, Outcome, Row, SiblingLimits};
 pub use crate::protocol::samples::foreign_set;
 use crate::protocol::samples::minting;
 use crate::protocol::siblings::{SiblingSet, StateHash};
+
+/// Returns the configuration of a property test. The seed is fixed unless `KINFOLD_SEED` sets another
+/// one, and `KINFOLD_RUNS` overrides the number of cases.
+pub fn fixed_cases(cases: u32) -> ProptestConfig {
+    fn variable<T: std::str::FromStr>(name: &str) -> Option<T> {
+        std::env::var(name).ok()?.parse().ok()
+    }
+    ProptestConfig {
+        cases: variable("KINFOLD_RUNS").unwrap_or(cases),
+        rng_seed: RngSeed::Fixed(variable("KINFOLD_SEED").unwrap_or(1)),
+        ..ProptestConfig::default()
+    }
+}
+
+/// Defines a property test twice: `NAME::quick`, and `NAME::full` with more cases in the full tier.
+macro_rules! tiered_proptest {
+    (quick: $quick:expr, full: $full:expr, $(#[$doc:meta])* fn $name:ident $($rest:tt)*) => {
+        $(#[$doc])*
+        mod $name {
+            use super::*;
+
+            proptest! {
+                #![proptest_config(crate::suite::fixed_cases($quick))]
+
+                #[test]
+                fn quick $($rest)*
+            }
+
+            proptest! {
+                #![proptest_config(crate::suite::fixed_cases($full))]
+
+                #[test]
+                #[ignore = "full tier"]
+                fn full $($rest)*
+            }
+        }
+    };
+}
+pub(crate) use tiered_proptest;
 
 /// What the tests need of a store beyond the trait.
 pub trait Subject: Store {

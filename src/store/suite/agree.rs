@@ -320,11 +320,9 @@ fn in_one_file(mut request: StoreRequest) -> StoreRequest {
     request
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(48))]
-
+crate::suite::tiered_proptest! {
+    quick: 6, full: 48,
     /// Both stores give the same answers and end with the same rows.
-    #[test]
     fn stores_agree(steps in steps()) {
         let (model, _) = memory();
         let (store, _dir) = sqlite(1);

@@ -171,11 +171,9 @@ fn agree(steps: &[Step]) {
     }
 }
 
-proptest! {
+crate::suite::tiered_proptest! {
     // Each run syncs some dozen commits.
-    #![proptest_config(ProptestConfig::with_cases(24))]
-
-    #[test]
+    quick: 3, full: 24,
     fn the_stores_agree_about_strict_groups(steps in steps()) {
         agree(&steps);
     }

@@ -281,15 +281,15 @@ fn trees_follow_the_rows<S: Subject>(store: Arc<S>, lists: &[Vec<Step>]) {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
-
-    #[test]
+crate::suite::tiered_proptest! {
+    quick: 5, full: 40,
     fn trees_follow_the_rows_in_memory(steps in steps()) {
         trees_follow_the_rows(memory().0, &[steps]);
     }
+}
 
-    #[test]
+crate::suite::tiered_proptest! {
+    quick: 5, full: 40,
     fn trees_follow_the_rows_in_files(lists in prop::collection::vec(steps(), 1..4)) {
         let (store, _dir) = sqlite(2);
         trees_follow_the_rows(store, &lists);

@@ -189,6 +189,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "full tier"]
     fn it_tells_the_last_state_or_nothing_and_forgets_the_oldest() {
         let states = States::default();
         let partition = Partition(7);

@@ -258,10 +258,8 @@ impl Place {
     }
 }
 
-proptest! {
-    #![proptest_config(ProptestConfig::with_cases(96))]
-
-    #[test]
+crate::suite::tiered_proptest! {
+    quick: 12, full: 96,
     fn what_is_filed_and_what_is_not_are_the_same_to_whoever_asks(
         transactions in prop::collection::vec((steps(), any::<bool>()), 1..8),
     ) {

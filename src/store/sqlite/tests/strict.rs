@@ -63,6 +63,7 @@ fn a_strict_folder_that_is_missing_is_named_and_a_new_one_has_another_life() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn strict_commits_that_were_answered_are_in_the_files() {
     const GROUPS: u32 = 5;
     const ENTRIES: u64 = 1_500;
