@@ -100,6 +100,11 @@ pub enum CliError {
         seeds: u64,
         first: String,
     },
+    /// Some of the simulator's checks were evaluated in none of many seeds.
+    #[error(
+        "these checks ran in none of {seeds} seeds, so the result does not cover them: {checks}"
+    )]
+    ChecksNeverRan { checks: String, seeds: u64 },
     #[error(transparent)]
     Backup(#[from] BackupError),
     /// A backup's file is damaged. The damage has been shown.

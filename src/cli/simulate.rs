@@ -2,7 +2,8 @@
 //! invariant.
 //!
 //! Promises: a seed that fails is printed with the command that repeats the run, in the shortest
-//! form that was found; the exit code is 0 only if none failed.
+//! form that was found; the exit code is 0 only if none failed and, in a large sample of unmodified
+//! plans, every check ran at least once.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -18,6 +19,7 @@ use super::Common;
 use super::error::CliError;
 use super::output::Output;
 use crate::clock::{Clock, Dice, SystemClock};
+use crate::simulation::coverage::format_counts;
 use crate::simulation::detection::Detection;
 use crate::simulation::explore::{self, Played};
 use crate::simulation::faults::{FaultSet, UnknownFault};
@@ -29,6 +31,9 @@ const DEFAULT_FOR: Duration = Duration::from_secs(60);
 const MAX_THREADS: usize = 64;
 /// Random seeds begin below this, so that they are easy to type.
 const RANDOM_SEEDS: u64 = 1 << 32;
+/// From this many seeds on, a check that never ran fails the command. The rarest check runs in about
+/// one seed in ten, so a smaller sample may miss it by chance.
+const FULL_COVERAGE_SEEDS: u64 = 200;
 const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;
 
@@ -36,6 +41,9 @@ const EXAMPLES: &str = "\
 A cluster, its network, disks and clocks are simulated; the nodes are the real ones. The
 same seed gives the same run. Hectic runs are seconds full of faults; calm ones are ten
 minutes at the pace of production.
+
+The report lists in how many seeds each check ran. With 200 seeds or more, and without
+--faults, --nodes and --minutes, a check that never ran fails the command.
 
 Examples:
   kinfold simulate --for 10m                              looks for a seed that fails
@@ -124,9 +132,16 @@ impl SimulateArgs {
             plan.settings.nodes = nodes as usize;
         }
         if let Some(faults) = self.faults {
-            plan.faults = faults;
+            plan = plan.with_faults(faults);
         }
         plan
+    }
+
+    /// Returns whether every check must have run in this many seeds. Flags that override the plans
+    /// can make a check inapplicable.
+    fn expects_every_check(&self, seeds: u64) -> bool {
+        let is_overridden = self.faults.is_some() || self.nodes.is_some() || self.minutes.is_some();
+        seeds >= FULL_COVERAGE_SEEDS && !is_overridden
     }
 
     /// The seeds to run: the first, and the end of the range.
@@ -186,14 +201,21 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
             failure.tell(&output)?;
         }
     }
-    match failures.first() {
-        None => Ok(()),
-        Some(first) => Err(CliError::Invariant {
+    if let Some(first) = failures.first() {
+        return Err(CliError::Invariant {
             failed: failures.len(),
             seeds: total.seeds,
             first: first.command.clone(),
-        }),
+        });
     }
+    let never_ran = total.figures.coverage.never_ran();
+    if args.expects_every_check(total.seeds) && !never_ran.is_empty() {
+        return Err(CliError::ChecksNeverRan {
+            checks: never_ran.join(", "),
+            seeds: total.seeds,
+        });
+    }
+    Ok(())
 }
 
 fn explore_all(
@@ -336,7 +358,7 @@ fn report(
         .iter()
         .map(|(kind, count)| (kind.name(), *count))
         .collect();
-    let detection = &figures.detection;
+    let (detection, coverage) = (&figures.detection, &figures.coverage);
     if output.json {
         let failed: Vec<Value> = failures
             .iter()
@@ -354,6 +376,8 @@ fn report(
             "unavailable": figures.unavailable,
             "strict_answers": figures.strict_answers,
             "faults": faults,
+            "checks": coverage.checks().collect::<BTreeMap<_, _>>(),
+            "exemptions": coverage.exemptions().collect::<BTreeMap<_, _>>(),
             "detection": {
                 "killed": spread(&detection.killed_ms),
                 "silent": spread(&detection.silent_ms),
@@ -377,6 +401,10 @@ fn report(
         .map(|(name, count)| format!("{name} {count}"))
         .collect();
     output.line(&format!("faults: {}", counts.join(", ")))?;
+    let checks = format_counts(coverage.checks());
+    output.line(&format!("seeds in which each check ran: {checks}"))?;
+    let exemptions = format_counts(coverage.exemptions());
+    output.line(&format!("seeds that hit a documented limit: {exemptions}"))?;
     output.line(&format!(
         "killed processes noticed {}; silent machines {}",
         seconds(&detection.killed_ms),

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
+use super::coverage::Check;
 use super::{Event, World, trace};
 use crate::protocol::effect::StoreRequest;
 use crate::protocol::effect::{Input, RequestId};
@@ -124,6 +125,7 @@ impl World {
         let Mutation::Write { draft, .. } = mutation else {
             return;
         };
+        self.coverage.record(Check::WriteDeadline);
         if let Some(late_ms) = self.patience.is_over_since(draft, self.now_ms) {
             let key: ItemKey = key.clone();
             self.violated(10, Some(&key), || {

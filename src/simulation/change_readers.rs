@@ -4,8 +4,7 @@
 //! What must hold: when the faults are over and the copy has caught up, it equals the table; the
 //! reader never has to begin anew while an owner keeps what follows; and when the node that it
 //! follows dies, it goes on at another one from its place, and not from the beginning. The copy may
-//! differ in the two ways that `docs/guarantees.md` and `docs/changes.md` name: it may keep a write
-//! that was lost with its only disk, and miss a change after a disk has lied.
+//! differ only as `docs/changes.md` documents; see [`Exemption`].
 
 #[cfg(test)]
 pub(super) mod ends;
@@ -16,16 +15,18 @@ mod model;
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
-
+use super::coverage::{Check, Exemption};
 use super::history::History;
 use super::plan::SimulationPlan;
 use super::{NO_UPKEEP, Violation, World};
 use crate::clock::Dice;
 use crate::protocol::changes::{Begin, Changes, ChangesAsk, Cursor};
+use crate::protocol::context::Context;
+use crate::protocol::dot::Dot;
 use crate::protocol::effect::{Input, RequestId};
 use crate::protocol::id::ItemKey;
 use crate::protocol::message::{Refusal, Response};
+use crate::protocol::once::is_key;
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
 /// The tables whose changes are kept. The reader follows one of them.
@@ -41,8 +42,8 @@ pub struct Follower {
     table: &'static str,
     asked: Option<(RequestId, u64)>,
     cursor: Option<Cursor>,
-    /// The last state that it got of each item that is there, and the values in it.
-    copy: BTreeMap<ItemKey, (StateHash, Vec<Bytes>)>,
+    /// The last state that it received of each item (`None` if absent), and that state's context.
+    copy: BTreeMap<ItemKey, (Option<StateHash>, Context)>,
     /// Whether it was told that no owner keeps what follows.
     is_broken: bool,
 }
@@ -103,16 +104,13 @@ impl Follower {
     fn take(&mut self, changes: Changes) -> usize {
         let count = changes.items.len();
         for item in changes.items {
-            let values = match item.response {
-                Response::Absent { .. } => {
-                    self.copy.remove(&item.key);
-                    continue;
-                }
-                Response::Value(value) => vec![value.value],
-                Response::Siblings { set, .. } => values(&set).cloned().collect(),
-                _ => Vec::new(),
+            let (state, context) = match item.response {
+                Response::Absent { context } => (None, context.unwrap_or_default()),
+                Response::Value(value) => (Some(item.state), value.context),
+                Response::Siblings { set, .. } => (Some(item.state), set.context().clone()),
+                other => unreachable!("a change feed returned {other:?}"),
             };
-            self.copy.insert(item.key, (item.state, values));
+            self.copy.insert(item.key, (state, context));
         }
         self.cursor = Some(changes.cursor);
         count
@@ -133,13 +131,12 @@ impl Follower {
         quiet == 2
     }
 
-    /// Compares the copy with a table that has come to rest; `has_lied` says whether a disk has.
+    /// Compares the copy with a table that has converged.
     pub fn check(
         mut self,
         world: &mut World,
         plan: &SimulationPlan,
         items: &[History],
-        has_lied: bool,
     ) -> Result<(), Violation> {
         let violation = |world: &World, item: Option<&ItemKey>, what: String| Violation {
             invariant: 1,
@@ -149,18 +146,14 @@ impl Follower {
         };
         let is_through = self.catch_up(world);
         if self.is_broken {
-            return match plan.destroys() {
-                true => Ok(()),
-                false => {
-                    let what = "a reader of changes has to begin anew, and no disk was lost";
-                    Err(violation(world, None, what.to_owned()))
-                }
-            };
+            let what = "a change feed reader's cursor expired within the retention time";
+            return Err(violation(world, None, what.to_owned()));
         }
         if !is_through {
             let what = "a reader of changes does not catch up".to_owned();
             return Err(violation(world, None, what));
         }
+        world.coverage.record(Check::ChangeFeed);
         for history in items
             .iter()
             .filter(|history| history.table.name == self.table)
@@ -170,15 +163,23 @@ impl Follower {
             let set = world.stored(node.unwrap_or_default(), self.table, &history.key);
             let is_there = !set.is_absent() && !set.has_ended(world.true_us());
             let stored = is_there.then(|| set.hash());
-            let (told, values) = self.copy.remove(&history.item).unzip();
-            let is_lost = |value: &Bytes| plan.destroys() && is_lost(history, &set, value);
-            if told != stored && !has_lied && !values.iter().flatten().any(is_lost) {
+            let (told, seen) = self.copy.remove(&history.item).unwrap_or_default();
+            if told == stored {
+                continue;
+            }
+            let exemption = if plan.destroys() && saw_lost_write(&seen, &set) {
+                Exemption::FeedSawLostWrite
+            } else if world.audit.has_reused_sequence(&history.item) {
+                Exemption::FeedSequenceReused
+            } else {
                 let what = format!(
-                    "a reader of changes has {told:?} of {}, and {stored:?} is stored",
+                    "a change feed reader has {told:?} of {} with {seen:?}, but {stored:?} is \
+                     stored: {set:?}",
                     history.name()
                 );
                 return Err(violation(world, Some(&history.item), what));
-            }
+            };
+            world.coverage.exempt(exemption);
         }
         self.check_death(world, plan)
     }
@@ -202,6 +203,7 @@ impl Follower {
         let Some(node) = node.filter(|node| world.is_up(*node)) else {
             return Ok(());
         };
+        world.coverage.record(Check::ChangeFeedFailover);
         world.crash(node);
         let until_ms = world.now_ms + CAUGHT_UP_WITHIN_MS;
         let mut came = None;
@@ -223,17 +225,18 @@ impl Follower {
     }
 }
 
-fn values(set: &SiblingSet) -> impl Iterator<Item = &Bytes> {
-    set.siblings().filter_map(|(_, it)| it.value.as_ref())
-}
-
-/// Whether a value is gone that nobody replaced, and that too few disks had acknowledged to last.
-fn is_lost(history: &History, stored: &SiblingSet, value: &Bytes) -> bool {
-    let Some(number) = history.write_of(value) else {
-        return false;
+/// Returns whether a reader is strictly ahead of the table: it saw every stored write, and also one
+/// that no replica has any more.
+fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
+    let covers = |one: &Context, other: &Context| {
+        let mut writers = other.iter().filter(|(actor, _)| !is_key(*actor));
+        writers.all(|(actor, theirs)| {
+            let dots = (1..=theirs.highest()).map(|counter| Dot { actor, counter });
+            dots.filter(|dot| other.covers(*dot))
+                .all(|dot| one.covers(dot))
+        })
     };
-    let is_replaced = history.writes.iter().any(|it| it.seen.contains(number));
-    !history.writes[number].survives && !is_replaced && values(stored).all(|it| it != value)
+    covers(seen, stored.context()) && !covers(stored.context(), seen)
 }
 
 impl World {
@@ -243,5 +246,37 @@ impl World {
         let request = RequestId(self.next_request);
         self.step(node, Input::Changes { request, ask });
         request
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::protocol::dot::{Actor, Epoch};
+    use crate::protocol::id::NodeId;
+    use crate::protocol::siblings::Version;
+
+    /// Returns the state after one write at each of these nodes.
+    fn written_at(nodes: &[u64]) -> SiblingSet {
+        let mut set = SiblingSet::new();
+        for &node in nodes {
+            let (node, epoch) = (NodeId(node), Epoch(1));
+            let actor = Actor { node, epoch };
+            let version = Version::new(Some("value".into()), "text/plain".into(), 1);
+            set.put(&Context::new(), Dot { actor, counter: 1 }, version);
+        }
+        set
+    }
+
+    #[test]
+    fn lost_write_does_not_excuse_a_missed_one() {
+        let is_exempt = |seen: &[u64], stored: &[u64]| {
+            saw_lost_write(written_at(seen).context(), &written_at(stored))
+        };
+        assert!(is_exempt(&[1], &[]));
+        assert!(is_exempt(&[1, 2], &[1]));
+        assert!(!is_exempt(&[1], &[1]));
+        assert!(!is_exempt(&[1], &[1, 2]));
+        assert!(!is_exempt(&[1, 2], &[1, 3]));
     }
 }

@@ -6,10 +6,11 @@
 //! strict quorums where a client gets an answer. The others are checked once the faults are over. 7
 //! is 1 in runs that crash. 9 has a test of its own.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::history::{History, Seen};
-use super::plan::SimulationPlan;
+use super::coverage::{Check, Exemption};
+use super::history::{History, LateRetry, Seen, Write};
+use super::plan::{AMNESIC, HINTS_ARE_LOST_BY, SimulationPlan};
 use super::tables::Kind;
 use super::workload::Run;
 use super::{NO_UPKEEP, Violation, World, expiry};
@@ -35,34 +36,10 @@ const REPAIRS_WITHIN_MS: u64 = 100;
 /// How many actors contexts keep by default.
 const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
-/// Faults after which hints alone need not bring every replica up to date: the memory of a process
-/// was lost, or a hint could not be written.
-const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
-    FaultKind::Twin,
-    FaultKind::WrongName,
-    FaultKind::Snapshot,
-    FaultKind::Founding,
-    FaultKind::TornWrites,
-    FaultKind::LyingDisk,
-    FaultKind::Kill,
-    FaultKind::PowerLoss,
-    FaultKind::DiskFull,
-    FaultKind::ReadErrors,
-    FaultKind::Wipe,
-    FaultKind::OldCopy,
-    FaultKind::Corruption,
-    FaultKind::Join,
-    FaultKind::Leave,
-    FaultKind::Remove,
-];
-
-/// Faults by which a member of a strict group may forget its votes and entries, and nobody notices.
-const MEMBERS_FORGET_BY: [FaultKind; 3] =
-    [FaultKind::LyingDisk, FaultKind::OldCopy, FaultKind::Twin];
-
+/// Returns whether a Raft member may have lost votes or log entries without detecting it.
 pub(super) fn members_may_forget(run: &Run) -> bool {
     let has_struck = |kind| run.nemesis.counts.contains_key(kind);
-    MEMBERS_FORGET_BY.iter().any(has_struck)
+    AMNESIC.iter().any(has_struck)
 }
 
 fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Violation {
@@ -218,6 +195,10 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         // Hints alone have brought every replica up to date: the nodes that hold most hold
         // everything.
         run.world.run(2_000);
+        if run.plan.settings.upkeep == NO_UPKEEP {
+            // Otherwise anti-entropy may have done the work.
+            run.world.coverage.record(Check::HintedHandoff);
+        }
         for item in 0..items {
             let history = &run.items[item];
             let mut joined = SiblingSet::new();
@@ -234,26 +215,32 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
     let writes = run.world.row_writes;
     for item in 0..items {
         let set = read_all(run, item, some_member(run, item + 1))?;
+        run.world.coverage.record(Check::Convergence);
         check_replicas(run, item, &set)?;
         let checked = match run.items[item].table.kind {
             kind @ Kind::Register { .. } => {
                 let forgets = forgets(kind, &set);
-                check_register(&run.items[item], &set, forgets, run.world.now_ms).and_then(|()| {
-                    match forgets || run.plan.sends_late {
-                        // A write that is repeated late may be carried out only then.
-                        true => Ok(()),
-                        false => check_ended(&run.items[item], &set),
-                    }
-                })
+                let (world, history) = (&mut run.world, &run.items[item]);
+                match check_register(world, history, &set, forgets) {
+                    Ok(()) if !forgets => check_ended(world, history, &set),
+                    checked => checked,
+                }
             }
-            Kind::Lines | Kind::Set => check_lines(&run.items[item], &set),
-            Kind::Counter => check_counter(run, item),
+            Kind::Lines | Kind::Set => {
+                run.world.coverage.record(Check::Sets);
+                check_lines(&run.items[item], &set)
+            }
+            Kind::Counter => {
+                run.world.coverage.record(Check::Counters);
+                check_counter(run, item)
+            }
         };
         checked.map_err(|(invariant, what)| {
             let name = run.items[item].name();
             violation(run, invariant, Some(item), format!("{name}: {what}"))
         })?;
     }
+    run.world.coverage.record(Check::ReadOnlyReads);
     if run.world.row_writes != writes {
         let what = "reads of converged data wrote something".to_owned();
         return Err(violation(run, 6, None, what));
@@ -263,8 +250,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         backup.check(&mut run.world, &run.plan, &run.items)?;
     }
     if let Some(follower) = run.follower.take() {
-        let has_lied = run.nemesis.counts.contains_key(&FaultKind::LyingDisk);
-        follower.check(&mut run.world, &run.plan, &run.items, has_lied)?;
+        follower.check(&mut run.world, &run.plan, &run.items)?;
     }
     match &run.world.violation {
         Some(violation) => Err(violation.clone()),
@@ -292,14 +278,19 @@ fn check_strict(run: &mut Run) -> Result<(), Violation> {
 type Checked = Result<(), (u8, String)>;
 
 /// 1, 3 and 4 for a register.
-fn check_register(history: &History, set: &SiblingSet, forgets: bool, now_ms: u64) -> Checked {
-    let mut shown = BTreeSet::new();
-    for (_, version) in set.siblings() {
+fn check_register(
+    world: &mut World,
+    history: &History,
+    set: &SiblingSet,
+    forgets: bool,
+) -> Checked {
+    let mut shown = BTreeMap::new();
+    for (dot, version) in set.siblings() {
         let Some(value) = &version.value else {
             continue;
         };
         match history.write_of(value) {
-            Some(number) => shown.insert(number),
+            Some(number) => shown.insert(number, dot),
             None => return Err((4, format!("nobody wrote {}", value.escape_ascii()))),
         };
     }
@@ -315,30 +306,53 @@ fn check_register(history: &History, set: &SiblingSet, forgets: bool, now_ms: u6
     for (number, write) in history.writes.iter().enumerate() {
         let Some(value) = &write.value else { continue };
         let value = value.escape_ascii();
-        let is_shown = shown.contains(&number);
-        let is_stored = write.acknowledged && write.survives && write.lasts(now_ms);
-        let must_live = is_stored && !may_be_over.contains(number);
-        if must_live && !is_shown {
-            return Err((
-                1,
-                format!("the acknowledged write {value} is lost: {set:?}"),
-            ));
+        let is_stored = write.acknowledged && write.survives && write.lasts(world.now_ms);
+        if is_stored && !may_be_over.contains(number) {
+            world.coverage.record(Check::Durability);
+            if !shown.contains_key(&number) {
+                let what = format!("the acknowledged write {value} is lost: {set:?}");
+                return Err((1, what));
+            }
         }
-        if is_shown && must_be_over.contains(number) && !forgets && !write.meets_new_owners {
+        if forgets || !must_be_over.contains(number) {
+            continue;
+        }
+        world.coverage.record(Check::Superseded);
+        let Some(&dot) = shown.get(&number) else {
+            continue;
+        };
+        // `docs/guarantees.md` documents this limit: the retry was executed as a new write.
+        let retry = minting_retry(world, write, dot);
+        if !(retry.is_some_and(|retry| retry.has_new_primaries) && has_evicted_keys(set)) {
             return Err((3, format!("the superseded write {value} is back: {set:?}")));
         }
+        world.coverage.exempt(Exemption::RetryAtNewPrimaries);
     }
     Ok(())
 }
 
-/// 3 for values that had ended when their register was written anew.
-fn check_ended(history: &History, set: &SiblingSet) -> Checked {
-    let values = set.siblings().filter_map(|(_, it)| it.value.as_ref());
-    let shown: Vec<usize> = values.filter_map(|it| history.write_of(it)).collect();
-    if let Some(number) = expiry::back(history, &shown) {
-        let value = history.writes[number].value.clone().unwrap_or_default();
-        let value = value.escape_ascii();
-        return Err((3, format!("{value} had ended, and is back: {set:?}")));
+/// Returns the late retry that minted this version, if the version comes from one.
+fn minting_retry(world: &World, write: &Write, dot: Dot) -> Option<LateRetry> {
+    let retry = write.late_retry;
+    retry.filter(|retry| world.audit.is_minted_since(dot, retry.sent_ms))
+}
+
+/// Checks invariant 3 for values that had expired when their register was written again.
+fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checked {
+    let Some(recreation) = expiry::last_recreation(&world.audit, history) else {
+        return Ok(());
+    };
+    world.coverage.record(Check::TtlNoResurrection);
+    for (dot, version) in set.siblings() {
+        let Some(value) = &version.value else {
+            continue;
+        };
+        let earlier = history.write_of(value).filter(|write| *write < recreation);
+        // A write that only its late retry executed is in effect a later write.
+        if earlier.is_some_and(|it| minting_retry(world, &history.writes[it], dot).is_none()) {
+            let value = value.escape_ascii();
+            return Err((3, format!("the expired value {value} is back: {set:?}")));
+        }
     }
     Ok(())
 }
@@ -401,8 +415,13 @@ fn check_counter(run: &mut Run, item: usize) -> Checked {
 
 /// Whether a write's key may have been forgotten, because there are later ones.
 fn is_forgotten(dot: Dot, set: &SiblingSet) -> bool {
+    is_key(dot.actor) && has_evicted_keys(set)
+}
+
+/// Returns whether an item's context is full of idempotency keys, so that it may have dropped some.
+fn has_evicted_keys(set: &SiblingSet) -> bool {
     let keys = set.context().iter().filter(|(actor, _)| is_key(*actor));
-    is_key(dot.actor) && keys.count() >= MAX_KEYS
+    keys.count() >= MAX_KEYS
 }
 
 /// A client got a register's siblings. 4: a client wrote each of them. The promise of strict
@@ -436,7 +455,11 @@ pub(super) fn on_shown(
                 continue;
             };
             let before = promised.at_ms < asked_ms;
-            if before && promised.w + r > n && !set.context().covers(dot) {
+            if !before || promised.w + r <= n {
+                continue;
+            }
+            world.coverage.record(Check::QuorumReads);
+            if !set.context().covers(dot) {
                 world.violated(1, Some(&history.item), || {
                     let w = promised.w;
                     format!(
@@ -459,13 +482,15 @@ pub(super) fn on_absent(
     asked_ms: u64,
 ) {
     let n = history.table.n.min(plan.settings.nodes as u32);
+    if !plan.promises_reads(n) {
+        return;
+    }
+    world.coverage.record(Check::AbsentReads);
     let known = history
         .strict
         .iter()
         .find(|promised| promised.w == n && promised.at_ms < asked_ms);
-    if let Some(promised) = known
-        && plan.promises_reads(n)
-    {
+    if let Some(promised) = known {
         let at_ms = promised.at_ms;
         world.violated(8, Some(&history.item), || {
             format!(

@@ -15,6 +15,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 
+use super::coverage::Check;
 use super::{Event, World};
 use crate::protocol::catalog::Digest;
 use crate::protocol::dot::Dot;
@@ -191,6 +192,7 @@ impl World {
             ledger.stores(&request);
         }
         self.check_patience(&request);
+        self.record_slow_clock(node, &request);
         let life = self.nodes[node].life;
         let slowness = self.nodes[node].disk.slowness * self.slowness(node);
         let in_ms = self.below(self.settings.commit_max_ms + 1) * slowness;
@@ -343,14 +345,24 @@ impl World {
 
     /// The store makes a change. Every dot that comes with it is noted.
     fn change(&mut self, node: usize, request: StoreRequest) -> Result<StoreReply, StoreError> {
-        let StoreRequest::Update { key, mutation, .. } = &request else {
+        if let StoreRequest::KeepChanges(retention) = &request
+            && retention.begins
+        {
+            let incarnation = self.nodes[node].disk.store.incarnation();
+            self.audit.record_log_start(incarnation, retention.now_us);
+        }
+        let StoreRequest::Update {
+            partition,
+            key,
+            mutation,
+            ..
+        } = &request
+        else {
             return ask_now(&*self.nodes[node].disk.store, request);
         };
-        let key = key.clone();
-        if let StoreRequest::Update { partition, .. } = &request {
-            let written = &mut self.nodes[node].disk.written;
-            written.insert(file_of(*partition), (*partition, key.clone()));
-        }
+        let (file, key) = (file_of(*partition), key.clone());
+        let written = &mut self.nodes[node].disk.written;
+        written.insert(file, (*partition, key.clone()));
         let mut brought: Vec<(Dot, Option<Bytes>)> = Vec::new();
         let mut seen_us = None;
         match mutation {
@@ -369,10 +381,15 @@ impl World {
         // An owner that missed the order to reap gives the rest of an item back in an exchange.
         let is_rest = matches!(mutation, Mutation::Mend { set, .. } if set.is_absent());
         let reply = ask_now(&*self.nodes[node].disk.store, request);
-        if let Ok(StoreReply::Updated(outcome, _)) = &reply {
+        if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
+            if let Some(logged) = leaf.as_ref().and_then(|leaf| leaf.logged) {
+                let log = (self.nodes[node].disk.store.incarnation(), file);
+                self.audit.record_change(log, logged.sequence, &key);
+            }
             match outcome {
                 Outcome::Written(written) => {
                     self.row_writes += 1;
+                    self.audit.record_write(written.dot, self.now_ms);
                     brought.extend(values(&written.delta));
                     if let Some(ledger) = &mut self.scene.ledger {
                         ledger.stored(node, self.now_ms, &key, &written.delta);
@@ -404,6 +421,7 @@ impl World {
                 format!("{name} stores: {}", super::trace::outcome(outcome))
             });
             for (dot, value) in brought {
+                self.coverage.record(Check::UniqueDots);
                 let known = self.minted.entry(dot).or_insert_with(|| value.clone());
                 if *known != value {
                     self.violated(5, Some(&key), || format!("{dot:?} names two writes"));

@@ -4,11 +4,15 @@
 //! ended is neither gone nor hidden; values that had ended when an item was written anew do not
 //! come back; and in the end only the context of an expired item is stored.
 
+use super::audit::StoreAudit;
 use super::clocks::BEGINNING_US;
+use super::coverage::Check;
 use super::history::{History, Seen, Write};
 use super::{Violation, World};
 use crate::protocol::context::Context;
+use crate::protocol::effect::StoreRequest;
 use crate::protocol::expiry::NEVER_US;
+use crate::protocol::replica::Mutation;
 use crate::protocol::siblings::SiblingSet;
 
 /// How far the members' shared clock may be from the true time: a second, as the documentation
@@ -41,16 +45,26 @@ impl World {
         BEGINNING_US + self.now_ms * 1_000
     }
 
-    /// Whether a node's shared clock is behind: since it started it has heard of no other clock, or of
-    /// just one, and goes by the slower of the two.
-    pub(super) fn has_slow_time(&self) -> bool {
-        (0..self.len()).any(|node| {
-            // Without a shared clock a node names its own.
-            let mut now = self.now(node);
-            now.wall_us = 0;
-            let machine = self.machine(node);
-            machine.is_some_and(|it| it.shared_us(now) + CLOSE_MS * 1_000 < self.true_us())
-        })
+    /// Returns whether a node's shared clock is behind. That happens when it has sampled no other
+    /// clock since it started, or just one, and uses the slower of the two.
+    fn has_slow_time(&self, node: usize) -> bool {
+        // Without a shared clock, a node would report its own wall clock.
+        let mut now = self.now(node);
+        now.wall_us = 0;
+        let machine = self.machine(node);
+        machine.is_some_and(|it| it.shared_us(now) + CLOSE_MS * 1_000 < self.true_us())
+    }
+
+    /// Records a client write that a coordinator with a slow shared clock sends to its store. That
+    /// coordinator sees expired values as live, and keeps them as siblings of the write.
+    pub(super) fn record_slow_clock(&mut self, node: usize, request: &StoreRequest) {
+        if let StoreRequest::Update { mutation, .. } = request
+            && let Mutation::Write { draft, .. } = mutation
+            && let Some(value) = &draft.value
+            && self.has_slow_time(node)
+        {
+            self.audit.record_slow_clock(value.clone());
+        }
     }
 }
 
@@ -86,6 +100,9 @@ pub(super) fn on_ended(world: &mut World, history: &History, seen: &Seen, asked_
     for write in &history.writes {
         may_be_over.join(&write.seen);
     }
+    if history.writes.iter().any(|write| write.ends_ms.is_some()) {
+        world.coverage.record(Check::TtlNotEarly);
+    }
     // A client may have written the item anew since, without replacing anything.
     let now_ms = world.now_ms;
     let writes = history.writes.iter().enumerate();
@@ -104,21 +121,18 @@ pub(super) fn on_ended(world: &mut World, history: &History, seen: &Seen, asked_
     }
 }
 
-/// A value that had ended when the item was written anew, but is shown beside that write.
-pub(super) fn back(history: &History, shown: &[usize]) -> Option<usize> {
-    let begins_anew = |(number, write): (usize, &Write)| {
-        let earlier = &history.writes[..number];
-        let lives = write.value.is_some() && write.acknowledged && write.survives;
-        let lives = lives && !write.meets_slow_time;
-        (lives && earlier.iter().all(|other| other.is_over(write.asked_ms))).then_some(number)
-    };
-    let anew = history
-        .writes
-        .iter()
-        .enumerate()
-        .filter_map(begins_anew)
-        .max()?;
-    shown.iter().copied().find(|number| *number < anew)
+/// Returns the last durable write that was sent after all earlier writes of the item had expired,
+/// and that no coordinator with a slow clock executed. No earlier write may be shown beside it.
+pub(super) fn last_recreation(audit: &StoreAudit, history: &History) -> Option<usize> {
+    (1..history.writes.len()).rev().find(|&number| {
+        let write = &history.writes[number];
+        let is_on_time = |value| !audit.had_slow_clock(value);
+        let is_durable = write.acknowledged && write.survives;
+        let mut earlier = history.writes[..number].iter();
+        is_durable
+            && write.value.as_ref().is_some_and(is_on_time)
+            && earlier.all(|other| other.is_over(write.asked_ms))
+    })
 }
 
 /// Waits until no node stores a version of an item that has ended. If one of two owners has a slow
@@ -139,6 +153,7 @@ pub(super) fn wait_removed(world: &mut World, items: &[History]) -> Result<(), V
     };
     // By then, all values with an early end have ended.
     world.run(3_000 + CLOSE_MS);
+    world.coverage.record(Check::TtlRemoval);
     if world.run_until(REMOVED_WITHIN_MS, |world| left(world).is_none()) {
         return Ok(());
     }
@@ -185,6 +200,7 @@ mod tests {
 
     /// Only the sessions of the last hours are stored, however the day went.
     #[test]
+    #[ignore = "full tier"]
     fn a_day_of_sessions_leaves_no_growing_remainder() {
         let settings = Settings {
             tick_ms: 500,

@@ -8,6 +8,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use super::Violation;
 use super::check::check;
+use super::coverage::Coverage;
 use super::detection::Detection;
 use super::faults::FaultKind;
 use super::plan::{SimulationPlan, Tempo};
@@ -47,6 +48,8 @@ pub struct Played {
     pub strict_answers: u64,
     pub faults: BTreeMap<FaultKind, u64>,
     pub detection: Detection,
+    /// The checks that were evaluated, and the exemptions that were needed.
+    pub coverage: Coverage,
     pub trace_hash: u64,
 }
 
@@ -63,6 +66,7 @@ impl Played {
             *self.faults.entry(*kind).or_default() += count;
         }
         self.detection.join(&other.detection);
+        self.coverage.join(&other.coverage);
     }
 }
 
@@ -115,6 +119,7 @@ pub fn play(seed: u64, plan: SimulationPlan) -> Played {
         faults: run.nemesis.counts.clone(),
         trace_hash: run.world.trace_hash(),
         detection: run.world.detection,
+        coverage: run.world.coverage,
     }
 }
 

@@ -51,11 +51,18 @@ pub struct Write {
     pub asked_ms: u64,
     /// When the write ends, by the world's time.
     pub ends_ms: Option<u64>,
-    /// Whether some node's time was behind when it was sent, so that what had ended was there for it.
-    pub meets_slow_time: bool,
-    /// Whether it was repeated when none of its first owners was one any more. Older keys stay behind
-    /// when an item moves, so it may have been carried out again.
-    pub meets_new_owners: bool,
+    /// The client's retry after many other writes, if it sent one.
+    pub late_retry: Option<LateRetry>,
+}
+
+/// A retry of a write, sent after many other writes.
+#[derive(Clone, Copy, Debug)]
+pub struct LateRetry {
+    /// When the retry was sent.
+    pub sent_ms: u64,
+    /// Whether all primaries of the first attempt had been replaced by then. Only the newest
+    /// idempotency keys move with an item, so the new primaries may not recognise the retry.
+    pub has_new_primaries: bool,
 }
 
 /// A write that only owners acknowledged.

@@ -6,10 +6,10 @@
 //! run where no node has a wrong identity. What clients wrote to a cluster of one before it gave
 //! itself up is lost here: the server takes it along (`server/carry.rs`).
 
-use super::disk::Disk;
+use super::disk::{Disk, ask_now};
 use super::members::Standing;
 use super::{Event, World, address};
-use crate::protocol::effect::Address;
+use crate::protocol::effect::{Address, StoreRequest};
 use crate::protocol::id::NodeId;
 use crate::protocol::machine::{MEMBERSHIP_RECORD, Machine};
 use crate::protocol::membership::admission::{Applicant, Life, Past, Replies, Reply, Verdict};
@@ -100,8 +100,8 @@ impl World {
 
     /// Admits a node, and returns what it may remember. A node that has to wait asks again later.
     pub(super) fn admit(&mut self, node: usize) -> Option<Option<Persisted>> {
-        if self.nodes[node].disk.full && !self.strict_places.is_empty() {
-            // It could not note its start.
+        if self.nodes[node].disk.full {
+            // The server exits if it cannot persist its new incarnation, and is restarted.
             let life = self.nodes[node].life;
             self.plan(LOOK_MS, Event::Knock { node, life });
             return None;
@@ -155,6 +155,18 @@ impl World {
             }
             Verdict::Ask(_) => unreachable!("everyone was asked"),
         }
+    }
+
+    /// Persists a starting node's incarnation before any peer learns it, as the server does.
+    /// Otherwise the next start would mistake the directory for an old copy.
+    pub(super) fn note_start(&mut self, node: usize) {
+        let Some(machine) = self.machine(node) else {
+            return;
+        };
+        let (name, bytes) = (MEMBERSHIP_RECORD, machine.record().into());
+        let store = &*self.nodes[node].disk.store;
+        ask_now(store, StoreRequest::PutMeta { name, bytes }).expect("memory does not fail");
+        self.on_recorded(node, name);
     }
 
     /// A node that was not admitted tries again.
@@ -239,5 +251,78 @@ impl World {
                 format!("a start of n{node} under another name changed its disk")
             });
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::{HECTIC_UPKEEP, RAW_TABLE, Settings};
+    use super::*;
+    use crate::protocol::context::Context;
+    use crate::protocol::message::{Ask, ItemRequest, Response};
+
+    const KEY: &[u8] = b"key";
+    /// Longer than both `reap_after` and a heartbeat lease.
+    const LONG_MS: u64 = 2 * HECTIC_UPKEEP.reap_after_ms;
+
+    /// Returns a cluster in which only n0 has an acknowledged write. Its reads fail, so that it
+    /// cannot replicate the write.
+    fn cluster_with_unreplicated_write() -> World {
+        let settings = Settings {
+            upkeep: HECTIC_UPKEEP,
+            mixes_releases: false,
+            ..Settings::quiet(3)
+        };
+        let mut world = World::new(1, settings);
+        assert!(world.run_until(60_000, World::is_settled));
+        world.cut(0, 1);
+        world.cut(0, 2);
+        world.nodes[0].disk.failing_reads = 100;
+        let id = world.ask(0, RAW_TABLE, KEY, |request| ItemRequest {
+            ask: Ask::Put {
+                client: Context::new(),
+                value: "value".into(),
+                content_type: "text/plain".into(),
+                representation: false,
+            },
+            w: 1,
+            ..request
+        });
+        world.run(LONG_MS);
+        assert!(matches!(world.responses[&id], Response::Written { .. }));
+        world.mend();
+        world.run(LONG_MS);
+        world
+    }
+
+    /// Restarts n0 on a healthy disk, and returns the number of replicas that end up with the write.
+    fn replicas_after_restart(mut world: World) -> usize {
+        world.crash(0);
+        world.nodes[0].disk.full = false;
+        world.nodes[0].disk.failing_reads = 0;
+        world.heal();
+        let converged = |world: &World| world.is_settled() && world.disagreement().is_none();
+        assert!(world.run_until(60_000, converged));
+        let has_write = |node: &usize| world.has_row(*node, RAW_TABLE, KEY);
+        (0..3).filter(has_write).count()
+    }
+
+    #[test]
+    fn start_on_a_full_disk_does_not_make_the_directory_look_like_an_old_copy() {
+        let mut world = cluster_with_unreplicated_write();
+        world.crash(0);
+        world.nodes[0].disk.full = true;
+        world.start(0);
+        world.run(LONG_MS);
+        assert_eq!(replicas_after_restart(world), 3);
+    }
+
+    /// Pins a limit that `docs/guarantees.md` documents.
+    #[test]
+    fn disk_that_was_full_for_longer_than_reap_after_is_set_aside_at_restart() {
+        let mut world = cluster_with_unreplicated_write();
+        world.nodes[0].disk.full = true;
+        world.run(LONG_MS);
+        assert_eq!(replicas_after_restart(world), 0);
     }
 }

@@ -10,9 +10,9 @@
 //! `network.rs`, `disk.rs`, `clocks.rs` and `guests.rs` simulate what nodes run on, `identity.rs`
 //! decides which may start, `faults.rs` causes faults, `workload.rs` runs clients, `check.rs`
 //! checks the invariants of the protocol against what clients saw, `explore.rs` plays seeds and
-//! reduces failures, and `seeds.rs` lists those that every build plays. `detection.rs` and
-//! `trace.rs` only observe. `strict.rs` adds a strict table, and `trial/` has such a cluster fold with
-//! a user's module.
+//! reduces failures, and `seeds.rs` lists those that every build plays. `audit.rs`, `coverage.rs`,
+//! `detection.rs` and `trace.rs` only observe. `strict.rs` adds a strict table, and `trial/` has such
+//! a cluster fold with a user's module.
 //!
 //! [`MemoryStore`]: crate::store::memory::MemoryStore
 
@@ -23,10 +23,12 @@ use kinfold_reconcile as reconcile;
 use kinfold_store as store;
 
 mod asking;
+mod audit;
 pub mod backup;
 mod change_readers;
 mod check;
 mod clocks;
+pub mod coverage;
 pub mod detection;
 mod disk;
 mod expiry;
@@ -65,7 +67,9 @@ use std::hash::{DefaultHasher, Hasher};
 use bytes::Bytes;
 
 use self::asking::Patience;
+use self::audit::StoreAudit;
 use self::clocks::NodeClock;
+use self::coverage::Coverage;
 use self::detection::{Detection, End};
 use self::disk::{Disk, set_of};
 use self::guests::{Modules, Scene};
@@ -228,6 +232,9 @@ pub struct World {
     /// The first violation; the run ends with it.
     pub violation: Option<Violation>,
     pub detection: Detection,
+    /// The checks that this run evaluated, and the exemptions that it needed.
+    coverage: Coverage,
+    audit: StoreAudit,
     /// Whether nodes may have wrong identities, and check for that.
     may_be_mistaken: bool,
     scene: Scene,
@@ -279,6 +286,8 @@ impl World {
             row_writes: 0,
             violation: None,
             detection: Detection::default(),
+            coverage: Coverage::default(),
+            audit: StoreAudit::default(),
             may_be_mistaken: false,
             scene,
             tracer: None,

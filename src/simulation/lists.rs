@@ -11,6 +11,7 @@ pub(super) mod tests;
 
 use super::World;
 use super::check::on_shown;
+use super::coverage::Check;
 use super::history::History;
 use super::plan::SimulationPlan;
 use crate::clock::Dice;
@@ -134,6 +135,7 @@ pub(super) fn on_page(
     let Some(partitions) = world.partitions() else {
         return;
     };
+    world.coverage.record(Check::Lists);
     let mut shown = 0;
     for history in items.iter().filter(|history| history.table.name == TABLE) {
         let partition = Position::of(TABLE, &history.key).partition(partitions);

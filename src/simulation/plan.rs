@@ -58,8 +58,38 @@ pub const DESTRUCTIVE: [FaultKind; 8] = [
     FaultKind::Corruption,
     FaultKind::Remove,
 ];
+/// The faults after which a Raft member may have lost votes and log entries without detecting it.
+/// Strict tables are not linearizable then, so these faults switch that check off.
+pub const AMNESIC: [FaultKind; 3] = [FaultKind::LyingDisk, FaultKind::OldCopy, FaultKind::Twin];
+/// Faults after which hints alone need not bring every replica up to date: the memory of a process
+/// was lost, or a hint could not be written.
+pub(super) const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
+    FaultKind::Twin,
+    FaultKind::WrongName,
+    FaultKind::Snapshot,
+    FaultKind::Founding,
+    FaultKind::TornWrites,
+    FaultKind::LyingDisk,
+    FaultKind::Kill,
+    FaultKind::PowerLoss,
+    FaultKind::DiskFull,
+    FaultKind::ReadErrors,
+    FaultKind::Wipe,
+    FaultKind::OldCopy,
+    FaultKind::Corruption,
+    FaultKind::Join,
+    FaultKind::Leave,
+    FaultKind::Remove,
+];
 /// One in this many seeds has faults that destroy data.
 const DESTRUCTIVE_SEEDS: u64 = 3;
+/// Of this many destructive seeds, one mixes [`AMNESIC`] faults with other destructive ones, and one
+/// has a single amnesic kind alone. The rest have none, and so keep the linearizability check while
+/// disks are wiped, corrupted, restored from snapshots and removed.
+const AMNESIC_CYCLE: u64 = 8;
+/// One in this many non-destructive seeds runs without anti-entropy and without faults that lose
+/// hints. Random fault sets almost never allow the hinted handoff check.
+const HINTS_ONLY_SEEDS: u64 = 12;
 /// In one of this many seeds, clients repeat writes after many others.
 const LATE_SEEDS: u64 = 4;
 /// In one of this many seeds, a client lists a table.
@@ -202,16 +232,43 @@ impl SimulationPlan {
         if destroys && dice.next_u64().is_multiple_of(2) {
             plan.settings.durability = Durability::Os;
         }
-        if plan.faults.has_any(&[
+        let drawn = plan.faults;
+        let without = |kinds: &[FaultKind]| kinds.iter().copied().fold(drawn, FaultSet::without);
+        let class = dice.next_u64();
+        let faults = if destroys {
+            let amnesic = AMNESIC[dice.next_u64() as usize % AMNESIC.len()];
+            match class % AMNESIC_CYCLE {
+                0 => drawn.with(amnesic),
+                1 => without(&DESTRUCTIVE).with(amnesic),
+                _ => without(&AMNESIC),
+            }
+        } else if class.is_multiple_of(HINTS_ONLY_SEEDS) {
+            plan.settings.upkeep = NO_UPKEEP;
+            without(&HINTS_ARE_LOST_BY)
+        } else {
+            drawn
+        };
+        plan.with_faults(faults)
+    }
+
+    /// Replaces the plan's faults. Switches anti-entropy on if they lose hints, and tombstone
+    /// collection off if they roll disks back.
+    pub fn with_faults(mut self, faults: FaultSet) -> Self {
+        self.faults = faults;
+        if self.settings.upkeep == NO_UPKEEP && faults.has_any(&HINTS_ARE_LOST_BY) {
+            let usual = SimulationPlan::new(self.tempo, self.settings.nodes);
+            self.settings.upkeep = usual.settings.upkeep;
+        }
+        if faults.has_any(&[
             FaultKind::OldCopy,
             FaultKind::LyingDisk,
             FaultKind::Snapshot,
         ]) {
             // A disk that is restored to a state before a reap brings back what was reaped, if its
             // node cannot reach a member that knows of it; docs/guarantees.md says so.
-            plan.settings.upkeep.reap_after_ms = NO_UPKEEP.reap_after_ms;
+            self.settings.upkeep.reap_after_ms = NO_UPKEEP.reap_after_ms;
         }
-        plan
+        self
     }
 
     /// Whether a disk may lose acknowledged writes.
@@ -252,6 +309,26 @@ impl SimulationPlan {
         match self.tempo {
             Tempo::Hectic => (dice % 32).saturating_sub(16),
             Tempo::Calm => 50 + dice % 600,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn most_destructive_strict_seeds_keep_the_linearizability_check() {
+        let plans = (0..5_000).map(|seed| SimulationPlan::of_seed(seed, Tempo::Hectic));
+        let plans: Vec<_> = plans.filter(|it| it.strict && it.destroys()).collect();
+        let count = |kinds: &[FaultKind]| {
+            let plans = plans.iter();
+            plans.filter(|it| it.faults.has_any(kinds)).count()
+        };
+        let (amnesic, all) = (count(&AMNESIC), plans.len());
+        assert!(amnesic * 10 < all * 3, "{amnesic} of {all} are unchecked");
+        for kind in AMNESIC {
+            assert!(count(&[kind]) * 20 > all, "{kind:?} is too rare");
         }
     }
 }

@@ -154,7 +154,14 @@ pub const FAILED: &[Failed] = &[
         tempo: Tempo::Hectic,
         faults: "clock-drift,lying-disk",
         lasts_ms: 750,
-        found: "a reader that misses a change after a disk has lied: docs/guarantees.md says so",
+        found: "sequence numbers reused after a rollback with a slow clock: see docs/changes.md",
+    },
+    Failed {
+        seed: 2_738,
+        tempo: Tempo::Hectic,
+        faults: "loss,slow-disk,kill,disk-full,modules",
+        lasts_ms: 2_813,
+        found: "a write lost because the simulator, unlike the server, started a node on a full disk",
     },
 ];
 
@@ -172,34 +179,30 @@ pub fn plans() -> Vec<(u64, SimulationPlan)> {
         let faults: FaultSet = failed.faults.parse().expect("names of faults");
         let lasts_ms = failed.lasts_ms;
         let plan = SimulationPlan::of_seed(failed.seed, failed.tempo);
-        (
-            failed.seed,
-            SimulationPlan {
-                faults,
-                lasts_ms,
-                ..plan
-            },
-        )
+        let plan = SimulationPlan { lasts_ms, ..plan };
+        (failed.seed, plan.with_faults(faults))
     }));
     plans
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::explore::play;
+    use super::super::coverage::format_counts;
+    use super::super::explore::{Played, command, play};
+    use super::super::faults::FaultKind;
     use super::*;
 
-    #[test]
-    fn the_invariants_hold_under_faults() {
-        let (mut total_ms, mut acknowledged) = (0, 0);
+    /// The hectic seeds of the default tier: few, but together they run every check.
+    const QUICK: [u64; 6] = [2, 3, 5, 10, 24, 31];
+
+    /// Runs the plans, and asserts that all pass and that every check ran in at least one.
+    fn assert_all_pass(plans: &[(u64, SimulationPlan)]) -> Played {
+        let mut total = Played::default();
         let mut failed = Vec::new();
-        for (seed, plan) in plans() {
+        for &(seed, plan) in plans {
             let played = play(seed, plan);
             if let Some(violation) = played.violation {
-                failed.push(format!(
-                    "seed {seed}, {:?}, {}: {violation}",
-                    plan.tempo, plan.faults
-                ));
+                failed.push(format!("{}: {violation}", command(seed, &plan)));
                 continue;
             }
             // A run that was reduced as far as possible may do little else.
@@ -212,14 +215,39 @@ mod tests {
                 played.operations
             );
             assert!(played.strict_answers > 0 || !plan.strict, "seed {seed}");
-            total_ms += played.simulated_ms;
-            acknowledged += played.acknowledged;
+            total.join(&played);
         }
         assert!(failed.is_empty(), "{}", failed.join("\n"));
+        let coverage = &total.coverage;
         println!(
-            "{:.2} simulated hours over {} seeds, {acknowledged} writes acknowledged",
-            total_ms as f64 / 3_600_000.0,
-            plans().len()
+            "{:.2} simulated hours over {} seeds, {} writes acknowledged",
+            total.simulated_ms as f64 / 3_600_000.0,
+            plans.len(),
+            total.acknowledged
+        );
+        println!("checks: {}", format_counts(coverage.checks()));
+        println!("exemptions: {}", format_counts(coverage.exemptions()));
+        let never_ran = coverage.never_ran();
+        assert!(never_ran.is_empty(), "checks that never ran: {never_ran:?}");
+        total
+    }
+
+    #[test]
+    fn a_few_seeds_pass_and_run_every_check() {
+        assert_all_pass(&QUICK.map(|seed| (seed, SimulationPlan::of_seed(seed, Tempo::Hectic))));
+    }
+
+    #[test]
+    #[ignore = "full tier"]
+    fn the_invariants_hold_under_faults() {
+        let total = assert_all_pass(&plans());
+        let missing = FaultKind::ALL.into_iter();
+        let missing: Vec<_> = missing
+            .filter(|it| !total.faults.contains_key(it))
+            .collect();
+        assert!(
+            missing.is_empty(),
+            "faults that never occurred: {missing:?}"
         );
     }
 

@@ -15,7 +15,6 @@ use crate::protocol::catalog::{Consistency, TableDefinition};
 use crate::protocol::effect::{Input, RequestId, StoreReply, StoreRequest};
 use crate::protocol::groups::{StrictItem, StrictLook};
 use crate::protocol::id::{ItemKey, Partition};
-use crate::protocol::machine::MEMBERSHIP_RECORD;
 use crate::protocol::strict::request::Response;
 use crate::protocol::strict::storage::{Saved, StrictReply, StrictRequest};
 use crate::protocol::time::STANDSTILL_MS;
@@ -95,21 +94,6 @@ impl World {
         }
         let twice = self.strict_responses.insert(request, response).is_some();
         assert!(!twice, "a request was answered twice");
-    }
-
-    /// A node stores that it has started, before any peer hears of it. Clusters without a strict table
-    /// must get by without that.
-    pub(super) fn note_start(&mut self, node: usize) {
-        let Some(machine) = self
-            .machine(node)
-            .filter(|_| !self.strict_places.is_empty())
-        else {
-            return;
-        };
-        let (name, bytes) = (MEMBERSHIP_RECORD, machine.record().into());
-        let store = &*self.nodes[node].disk.store;
-        ask_now(store, StoreRequest::PutMeta { name, bytes }).expect("memory does not fail");
-        self.on_recorded(node, name);
     }
 
     /// A node that finds its strict items to be an older copy starts again without them.
@@ -272,11 +256,12 @@ mod tests {
 
     /// In this run a node is wiped while another one is replaced by a log replica, which then leads.
     #[test]
+    #[ignore = "full tier"]
     fn a_log_replica_hands_over_if_its_first_commit_needs_a_member_that_is_far_behind() {
-        let mut plan = SimulationPlan::of_seed(10_066, Tempo::Calm).with_strict();
+        let plan = SimulationPlan::of_seed(10_066, Tempo::Calm).with_strict();
         let faults = "loss,one-way,kill,power-loss,disk-full,read-errors,clock-step,wipe,join,\
                       torn-writes,wrong-name,wrong-secret";
-        plan.faults = faults.parse().expect("names of faults");
+        let plan = plan.with_faults(faults.parse().expect("names of faults"));
         assert_eq!(play(10_066, plan).violation.map(|it| it.to_string()), None);
     }
 

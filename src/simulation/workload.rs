@@ -13,7 +13,7 @@ use super::backup::Backup;
 use super::change_readers::Follower;
 use super::check::{on_absent, on_shown};
 use super::faults::Nemesis;
-use super::history::{History, Seen, Write};
+use super::history::{History, LateRetry, Seen, Write};
 use super::lists::Reader;
 use super::plan::{SURVIVES_A_DISK, SimulationPlan};
 use super::strict::StrictClients;
@@ -331,8 +331,10 @@ impl Run {
         };
         let item = late.pending.item;
         if let Asked::Write { write, .. } = late.pending.of {
-            self.items[item].writes[write].meets_new_owners =
-                owners.is_disjoint(&self.owning_disks(item));
+            self.items[item].writes[write].late_retry = Some(LateRetry {
+                sent_ms: self.world.now_ms,
+                has_new_primaries: owners.is_disjoint(&self.owning_disks(item)),
+            });
         }
         self.send(node, late);
     }
@@ -395,8 +397,7 @@ impl Run {
             survives: false,
             asked_ms: self.world.now_ms,
             ends_ms,
-            meets_slow_time: self.plan.expires && self.world.has_slow_time(),
-            meets_new_owners: false,
+            late_retry: None,
         });
         let seen = held.seen;
         let ask = match value {

@@ -1,5 +1,5 @@
 //! `kinfold reconciler simulate`: what it says of modules that converge and of
-//! those that do not, and what it ends with.
+//! those that do not, and what it ends with. Also tests the report of `kinfold simulate`.
 
 use std::fs;
 
@@ -88,4 +88,28 @@ fn what_cannot_be_tried_is_said() {
         .code(1)
         .says("imports");
     simulate(&["no-such.wasm"]).code(1).says("no-such.wasm");
+}
+
+/// A single seed cannot run every check, and that does not fail the command.
+#[test]
+fn simulate_reports_how_often_each_check_ran() {
+    let run = |more: &[&str]| -> Ran {
+        let arguments = [
+            "simulate",
+            "--seed",
+            "2",
+            "--minutes",
+            "0.02",
+            "--faults",
+            "none",
+        ];
+        let mut command = command("http://127.0.0.1:1", &[&arguments[..], more].concat());
+        Ran::from(command.output().expect("it runs")).code(0)
+    };
+    let text = run(&[]).text();
+    assert!(text.contains("linearizability 1"), "{text}");
+    let json = run(&["--json"]).json();
+    assert_eq!(json["checks"]["linearizability"], 1);
+    assert_eq!(json["checks"]["ttl-removal"], 0);
+    assert_eq!(json["exemptions"], serde_json::json!({}));
 }

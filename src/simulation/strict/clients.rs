@@ -6,6 +6,7 @@
 
 use bytes::Bytes;
 
+use super::super::coverage::Check;
 use super::super::{Violation, World};
 use super::{ACCOUNTS, Place, REGISTERS};
 use crate::clock::Dice;
@@ -351,6 +352,12 @@ impl StrictClients {
         has_time: bool,
     ) -> Result<(), Violation> {
         let served = self.use_all(world, has_time);
+        world.coverage.record(Check::StrictAvailability);
+        if has_order {
+            world.coverage.record(Check::Linearizability);
+            world.coverage.record(Check::Transactions);
+            world.coverage.record(Check::StrictReplicas);
+        }
         let violation = |invariant, item: Option<usize>, what| Violation {
             invariant,
             item: item.map(|item| world.strict_places[item].1.clone()),

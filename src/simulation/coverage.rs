@@ -1,0 +1,214 @@
+//! Records which checks a run evaluated, and which exemptions it needed.
+//!
+//! Most checks apply only under some plans, and some faults switch them off. A check is recorded at
+//! the point where it compares something, so a set of seeds in which it never could have failed
+//! shows a count of zero.
+
+use std::collections::BTreeMap;
+
+/// A property that the simulator verifies.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Check {
+    /// All primaries of an item hold the same state after the faults end.
+    Convergence,
+    /// Replicas converge by hinted handoff, with anti-entropy off and before the final reads.
+    HintedHandoff,
+    /// An acknowledged write that was not superseded is in the final state.
+    Durability,
+    /// A superseded write is not in the final state.
+    Superseded,
+    /// A set contains every acknowledged element, and none that no client added.
+    Sets,
+    /// A counter is within the bounds of its acknowledged and indeterminate operations.
+    Counters,
+    /// No dot names two writes.
+    UniqueDots,
+    /// Reads of converged replicas write nothing.
+    ReadOnlyReads,
+    /// No write starts after its client's timeout.
+    WriteDeadline,
+    /// A strict-quorum read with `r + w > n` sees every earlier acknowledged write.
+    QuorumReads,
+    /// A read does not report "never written" for an item that all primaries acknowledged.
+    AbsentReads,
+    /// A page of a list has every item in its range exactly once.
+    Lists,
+    /// No value expires before its TTL.
+    TtlNotEarly,
+    /// An expired value does not reappear beside a later write.
+    TtlNoResurrection,
+    /// Expired values are eventually removed from every store.
+    TtlRemoval,
+    /// A change feed reader's copy equals the table.
+    ChangeFeed,
+    /// A change feed reader resumes at its cursor when the node that it reads from dies.
+    ChangeFeedFailover,
+    /// A healed cluster serves every item of the strict table.
+    StrictAvailability,
+    /// The history of each item of the strict table is linearizable.
+    Linearizability,
+    /// Every read-only transaction sees balances that add up.
+    Transactions,
+    /// Replicas of a Raft group that applied the same entries hold the same items.
+    StrictReplicas,
+}
+
+impl Check {
+    /// Every check, in the order of reports.
+    pub const ALL: [Check; 21] = [
+        Check::Convergence,
+        Check::HintedHandoff,
+        Check::Durability,
+        Check::Superseded,
+        Check::Sets,
+        Check::Counters,
+        Check::UniqueDots,
+        Check::ReadOnlyReads,
+        Check::WriteDeadline,
+        Check::QuorumReads,
+        Check::AbsentReads,
+        Check::Lists,
+        Check::TtlNotEarly,
+        Check::TtlNoResurrection,
+        Check::TtlRemoval,
+        Check::ChangeFeed,
+        Check::ChangeFeedFailover,
+        Check::StrictAvailability,
+        Check::Linearizability,
+        Check::Transactions,
+        Check::StrictReplicas,
+    ];
+
+    /// Returns the name used in the text and JSON reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Check::Convergence => "convergence",
+            Check::HintedHandoff => "hinted-handoff",
+            Check::Durability => "durability",
+            Check::Superseded => "superseded",
+            Check::Sets => "sets",
+            Check::Counters => "counters",
+            Check::UniqueDots => "unique-dots",
+            Check::ReadOnlyReads => "read-only-reads",
+            Check::WriteDeadline => "write-deadline",
+            Check::QuorumReads => "quorum-reads",
+            Check::AbsentReads => "absent-reads",
+            Check::Lists => "lists",
+            Check::TtlNotEarly => "ttl-not-early",
+            Check::TtlNoResurrection => "ttl-no-resurrection",
+            Check::TtlRemoval => "ttl-removal",
+            Check::ChangeFeed => "change-feed",
+            Check::ChangeFeedFailover => "change-feed-failover",
+            Check::StrictAvailability => "strict-availability",
+            Check::Linearizability => "linearizability",
+            Check::Transactions => "transactions",
+            Check::StrictReplicas => "strict-replicas",
+        }
+    }
+}
+
+/// A documented limit that explains a result which would otherwise fail a check.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Exemption {
+    /// A retry was executed again because all primaries that knew its idempotency key were
+    /// replaced.
+    RetryAtNewPrimaries,
+    /// A change feed reader saw a write that was later lost with its only replica.
+    FeedSawLostWrite,
+    /// A change feed reader skipped a change whose sequence number was reused, because a node
+    /// restarted on a rolled-back disk with a clock that was behind.
+    FeedSequenceReused,
+}
+
+impl Exemption {
+    /// Returns the name used in the text and JSON reports.
+    pub fn name(self) -> &'static str {
+        match self {
+            Exemption::RetryAtNewPrimaries => "retry-at-new-primaries",
+            Exemption::FeedSawLostWrite => "feed-saw-lost-write",
+            Exemption::FeedSequenceReused => "feed-sequence-reused",
+        }
+    }
+}
+
+/// The number of runs that evaluated each check, and that needed each exemption.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Coverage {
+    checks: BTreeMap<Check, u64>,
+    exemptions: BTreeMap<Exemption, u64>,
+}
+
+impl Coverage {
+    /// Records that the current run evaluated a check. Repeated calls count once.
+    pub(super) fn record(&mut self, check: Check) {
+        self.checks.insert(check, 1);
+    }
+
+    /// Records that the current run needed an exemption. Repeated calls count once.
+    pub(super) fn exempt(&mut self, exemption: Exemption) {
+        self.exemptions.insert(exemption, 1);
+    }
+
+    /// Adds the counts of other runs.
+    pub fn join(&mut self, other: &Coverage) {
+        for (check, runs) in &other.checks {
+            *self.checks.entry(*check).or_default() += runs;
+        }
+        for (exemption, runs) in &other.exemptions {
+            *self.exemptions.entry(*exemption).or_default() += runs;
+        }
+    }
+
+    /// Returns the number of runs that evaluated a check.
+    pub fn runs(&self, check: Check) -> u64 {
+        self.checks.get(&check).copied().unwrap_or_default()
+    }
+
+    /// Returns the name and run count of every check, including those that never ran.
+    pub fn checks(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let checks = Check::ALL.into_iter();
+        checks.map(|check| (check.name(), self.runs(check)))
+    }
+
+    /// Returns the name and run count of every exemption that was needed.
+    pub fn exemptions(&self) -> impl Iterator<Item = (&'static str, u64)> {
+        let exemptions = self.exemptions.iter();
+        exemptions.map(|(exemption, runs)| (exemption.name(), *runs))
+    }
+
+    /// Returns the names of the checks that no run evaluated.
+    pub fn never_ran(&self) -> Vec<&'static str> {
+        let missing = self.checks().filter(|(_, runs)| *runs == 0);
+        missing.map(|(name, _)| name).collect()
+    }
+}
+
+/// Formats counts as `name 3, other 0`, or as `none` if there are no counts.
+pub fn format_counts(counts: impl Iterator<Item = (&'static str, u64)>) -> String {
+    let counts: Vec<String> = counts
+        .map(|(name, count)| format!("{name} {count}"))
+        .collect();
+    if counts.is_empty() {
+        return "none".to_owned();
+    }
+    counts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_runs_and_names_checks_that_never_ran() {
+        let mut run = Coverage::default();
+        run.record(Check::Lists);
+        run.record(Check::Lists);
+        let mut total = Coverage::default();
+        total.join(&run);
+        total.join(&run);
+        assert_eq!(total.runs(Check::Lists), 2);
+        let missing = total.never_ran();
+        assert_eq!(missing.len(), Check::ALL.len() - 1);
+        assert!(missing.contains(&"linearizability") && !missing.contains(&"lists"));
+    }
+}
