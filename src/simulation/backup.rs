@@ -207,6 +207,7 @@ mod tests {
     const SEEDS: u64 = 24;
 
     #[test]
+    #[ignore = "full tier"]
     fn the_ledger_holds_across_backup_and_restore() {
         for seed in 0..SEEDS {
             let mut plan = SimulationPlan::of_seed(seed, Tempo::Hectic);

@@ -39,7 +39,7 @@
 //! `tests.rs` names the bounds of each run: one to three writes, at most four messages in flight,
 //! one crash, one reap. Within them the search is complete, without a limit of depth (the longest
 //! shortest way to a state has 37 steps), and prints the number of states: some 100,000 in all.
-//! Longer runs are `#[ignore]`d. With the same bounds, the search must find each deliberately
+//! Longer runs end in `at_length`. With the same bounds, the search must find each deliberately
 //! [`Broken`] variant.
 //!
 //! # Not covered
@@ -70,6 +70,12 @@ use self::node::{FALLBACK, NODES, Node, PRIMARIES};
 use self::state::{Action, State};
 use crate::protocol::context::Context;
 use crate::protocol::siblings::SiblingSet;
+
+/// Returns the `target_max_depth` that covers all paths of this many actions. The checker counts the
+/// initial state as depth 1, and skips the states at the target depth.
+pub(super) fn depth_covering(actions: usize) -> usize {
+    actions + 2
+}
 
 /// How much may happen in a run. All runs have w = 2 of 3.
 #[derive(Clone, Debug)]

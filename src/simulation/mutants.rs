@@ -38,6 +38,7 @@ fn is_found(variant: Variant, plan: SimulationPlan, seeds: u64) {
 macro_rules! mutants {
     ($upkeep:ident: $($name:ident: $variant:ident, $faults:literal, $nodes:literal, $lasts_ms:literal, $seeds:literal;)*) => {
         $(#[test]
+        #[ignore = "full tier"]
         fn $name() {
             is_found(Variant::$variant, plan($faults, $nodes, $lasts_ms, $upkeep), $seeds);
         })*
@@ -85,6 +86,7 @@ mutants! {
 
 /// A write that a client repeats would become a second one.
 #[test]
+#[ignore = "full tier"]
 fn a_key_that_nobody_remembers() {
     let plan = plan("none", 3, 3_000, NO_UPKEEP).sending_again();
     is_found(Variant::KeysForgotten, plan, 4);
@@ -92,6 +94,7 @@ fn a_key_that_nobody_remembers() {
 
 /// A write that a client repeats late would bring back what has replaced it.
 #[test]
+#[ignore = "full tier"]
 fn a_key_that_is_forgotten_when_others_came() {
     let plan = plan("none", 3, 6_000, NO_UPKEEP).sending_late();
     is_found(Variant::OlderKeysForgotten, plan, 12);
@@ -99,6 +102,7 @@ fn a_key_that_is_forgotten_when_others_came() {
 
 /// An operation that two nodes carried out would count twice.
 #[test]
+#[ignore = "full tier"]
 fn an_operation_that_modules_do_not_know_again() {
     let plan = plan("partition,delay", 4, 3_000, NO_UPKEEP).sending_again();
     is_found(Variant::OperationsUnnamed, plan, 8);
@@ -106,6 +110,7 @@ fn an_operation_that_modules_do_not_know_again() {
 
 /// The groups' own simulator finds the other variants of strict tables.
 #[test]
+#[ignore = "full tier"]
 fn strict_groups_that_are_broken() {
     let variants = [
         (Variant::SeedsUnheard, "founding"),
@@ -126,6 +131,7 @@ fn strict_groups_that_are_broken() {
 
 /// The loss of uncommitted changes does not reveal a row that is written in two halves.
 #[test]
+#[ignore = "full tier"]
 fn only_torn_writes_show_a_row_in_two_batches() {
     for seed in 0..8 {
         let plan = plan("kill,power-loss,slow-disk", 3, 1_500, NO_UPKEEP);
@@ -135,18 +141,21 @@ fn only_torn_writes_show_a_row_in_two_batches() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_node_that_follows_its_own_clock() {
     let plan = plan("clock-drift", 3, 3_000, HECTIC_UPKEEP).expiring();
     is_found(Variant::OwnClockExpires, plan, 8);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_expired_version_that_comes_back() {
     let plan = plan("partition,kill", 3, 6_000, HECTIC_UPKEEP).expiring();
     is_found(Variant::ExpiredComesBack, plan, 96);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_removal_that_covers_what_it_did_not_see() {
     let plan = plan("partition", 3, 6_000, HECTIC_UPKEEP).expiring();
     is_found(Variant::RemovalCoversUnseen, plan, 48);
@@ -154,6 +163,7 @@ fn a_removal_that_covers_what_it_did_not_see() {
 
 /// In random runs, two owners seldom differ by so much, so this test arranges it.
 #[test]
+#[ignore = "full tier"]
 fn a_page_that_believes_one_owner_too_far() {
     assert!(super::lists::tests::shows_what_one_owner_alone_has());
     assert!(!sabotage::with(
@@ -163,6 +173,7 @@ fn a_page_that_believes_one_owner_too_far() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_cursor_that_skips() {
     let plan = plan("none", 3, 6_000, NO_UPKEEP).listing();
     is_found(Variant::CursorSkips, plan, 8);
@@ -170,6 +181,7 @@ fn a_cursor_that_skips() {
 
 /// With few items in each partition, some partitions hold only tombstones.
 #[test]
+#[ignore = "full tier"]
 fn a_page_that_stops_at_tombstones() {
     let mut plan = plan("none", 3, 6_000, NO_UPKEEP).listing();
     plan.settings.partitions = 16;
@@ -177,18 +189,21 @@ fn a_page_that_stops_at_tombstones() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_transfer_that_enters_no_log() {
     let plan = plan("partition,kill", 3, 3_000, HECTIC_UPKEEP).following();
     is_found(Variant::TransferUnlogged, plan, 24);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_place_that_outruns_its_commit() {
     let plan = plan("none", 3, 3_000, HECTIC_UPKEEP).following();
     is_found(Variant::PlaceOutrunsCommit, plan, 8);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_feed_that_starts_over() {
     let plan = plan("none", 3, 3_000, HECTIC_UPKEEP).following();
     is_found(Variant::FeedStartsOver, plan, 8);
@@ -204,17 +219,20 @@ fn slow_plan(faults: &str) -> SimulationPlan {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_forward_that_outlives_its_client() {
     is_found(Variant::TimeStandsStill, slow_plan("clog"), 24);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_standstill_that_nobody_notices() {
     is_found(Variant::StandstillUnnoticed, slow_plan("pause"), 24);
 }
 
 /// This test arranges two writes at one moment, of which the later one ends first.
 #[test]
+#[ignore = "full tier"]
 fn an_end_of_which_nobody_hears() {
     assert_eq!(super::change_readers::ends::unheard(), [] as [String; 0]);
     let unheard = sabotage::with(Variant::LosersOutlive, super::change_readers::ends::unheard);

@@ -379,24 +379,28 @@ fn strays_find_their_owners() {
     strays();
 }
 
-/// The scenario must fail with the variant on, so that it really tests the mechanism.
+/// Asserts that a scenario passes without the planted bug and fails with it.
 fn fails_with(variant: Variant, scenario: fn()) {
+    scenario();
     let failed = std::panic::catch_unwind(|| sabotage::with(variant, scenario)).is_err();
     sabotage::clear();
     assert!(failed, "{variant:?} goes unnoticed");
 }
 
 #[test]
+#[ignore = "full tier"]
 fn a_layout_called_filled_by_word_is_noticed() {
     fails_with(Variant::FilledByWord, || nodes_come_and_go(NO_UPKEEP));
 }
 
 #[test]
+#[ignore = "full tier"]
 fn strays_dropped_unconfirmed_are_noticed() {
     fails_with(Variant::StrayDroppedEarly, strays);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn trees_that_keep_the_gone_are_noticed() {
     fails_with(Variant::TreesKeepTheGone, strays);
 }
@@ -434,6 +438,7 @@ fn a_copy_from_before_a_forgotten_deletion_brings_nothing_back() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn an_old_copy_merged_like_a_newer_one_is_noticed() {
     fails_with(Variant::OldCopyMerged, come_back_from_before);
 }

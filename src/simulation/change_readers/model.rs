@@ -22,6 +22,7 @@ use bytes::Bytes;
 use stateright::{Checker, HasDiscoveries, Model as _, Property};
 
 use self::node::{KEPT_MS, Node, PARTITION, Place, TABLE, follow, keep, note};
+use crate::model::depth_covering;
 use crate::protocol::changes::{Ask, From, LATE_MS, Reached, Seen};
 use crate::protocol::context::Context;
 use crate::protocol::dot::{Actor, Dot, Epoch};
@@ -496,13 +497,14 @@ fn check(models: &[Model]) {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn readers_go_on_across_changes_of_layout() {
     check(&[DELETED, COMPARED]);
 }
 
 #[test]
-#[ignore = "minutes"]
-fn readers_go_on_across_more_changes_of_layout() {
+#[ignore = "long tier: takes minutes"]
+fn readers_go_on_across_more_changes_of_layout_at_length() {
     let longer = Model {
         moments: 3,
         ..MOVED
@@ -511,6 +513,7 @@ fn readers_go_on_across_more_changes_of_layout() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn rules_for_readers_are_needed() {
     let broken = [
         (DELETED, Broken::ForgottenAsEver),
@@ -522,6 +525,10 @@ fn rules_for_readers_are_needed() {
         let checker = walk(Model { broken, ..model });
         let found = checker.discovery(TOLD);
         let path = found.unwrap_or_else(|| panic!("{broken:?} went unseen"));
-        println!("{broken:?}: after {} actions", path.into_actions().len());
+        let actions = path.into_actions().len();
+        println!("{broken:?}: after {actions} actions");
+        let control = model.checker().target_max_depth(depth_covering(actions));
+        let found = control.spawn_bfs().join().discovery(TOLD);
+        assert!(found.is_none(), "the model fails without {broken:?} too");
     }
 }

@@ -176,52 +176,62 @@ fn check(name: &str, bounds: Bounds) {
     assert_eq!(reaped, reaps, "{name}: something is reaped");
 }
 
-/// Searches for the shortest way in which the broken rule does harm.
-fn finds(broken: Broken, bounds: Bounds, harm: &str) {
-    let model = Model { bounds, broken };
-    let checker = model
-        .checker()
-        .finish_when(HasDiscoveries::AnyFailures)
-        .spawn_bfs()
-        .join();
+/// Finds the shortest counterexample with a planted bug, and asserts that the correct model has none
+/// of that length.
+fn finds(broken: Broken, bounds: Bounds, harm: &'static str) {
+    let search = |broken| {
+        let bounds = bounds.clone();
+        let checker = Model { bounds, broken }.checker();
+        checker.finish_when(HasDiscoveries::AnyFailures)
+    };
+    let checker = search(broken).spawn_bfs().join();
     let found = checker.discoveries();
     let path = found.get(harm).cloned();
     let path = path.unwrap_or_else(|| panic!("{broken:?} went unseen: {:?}", found.keys()));
+    let actions = path.into_actions().len();
     println!(
-        "{broken:?}: {harm:?} does not hold after {} actions; found within {} states",
-        path.into_actions().len(),
+        "{broken:?}: {harm:?} does not hold after {actions} actions; found within {} states",
         checker.unique_state_count()
     );
+    let control = search(Broken::Nothing).target_max_depth(depth_covering(actions));
+    let found = control.spawn_bfs().join().discovery(harm);
+    assert!(found.is_none(), "{harm:?} fails without {broken:?} too");
 }
 
 #[test]
+#[ignore = "full tier"]
 fn contexts_hold() {
     check("contexts", CONTEXTS);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn epochs_hold() {
     check("epochs", EPOCHS);
     check("epochs and contexts", EPOCHS_AND_CONTEXTS);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn hints_hold() {
     check("hints", HINTS);
     check("hints and crashes", HINTS_AND_CRASHES);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn hedges_hold() {
     check("hedges", HEDGES);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn folds_hold() {
     check("folds", FOLDS);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn expiring_holds() {
     check("expiring", EXPIRING);
     let one = Bounds {
@@ -234,6 +244,7 @@ fn expiring_holds() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn reaping_holds() {
     check("reaping", REAPING);
     check("reaping and hints", REAPING_AND_HINTS);
@@ -241,16 +252,19 @@ fn reaping_holds() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn reaping_amid_writes_holds() {
     check("reaping amid writes", REAPING_AMID_WRITES);
 }
 
 #[test]
+#[ignore = "full tier"]
 fn reaping_and_crashes_hold() {
     check("reaping and crashes", REAPING_AND_CRASHES);
 }
 
 // The longer runs, each complete: `cargo test --release --lib at_length -- --ignored --nocapture`.
+// The full tier leaves them out with `--skip at_length`.
 // Each is a test of its own, because their lengths differ by orders of magnitude. Those that visit
 // some hundred thousand states end within minutes in a debug build, too, and say so.
 
@@ -267,22 +281,22 @@ macro_rules! at_length {
 }
 
 at_length! {
-    epochs_with_exchange_at_length, "walks 119,865 states, at most 13 from the beginning":
+    epochs_with_exchange_at_length, "long tier: walks 119,865 states, at most 13 from the beginning":
     Bounds { exchanges: 1, ..EPOCHS };
     epochs_and_contexts_with_exchange_at_length,
-    "walks 96,765 states, at most 10 from the beginning":
+    "long tier: walks 96,765 states, at most 10 from the beginning":
     Bounds { exchanges: 1, ..EPOCHS_AND_CONTEXTS };
-    two_clients_at_length, "walks 42,391 states, at most 11 from the beginning":
+    two_clients_at_length, "long tier: walks 42,391 states, at most 11 from the beginning":
     Bounds { sessions: 2, ..CONTEXTS };
-    hedges_at_length, "walks some millions of states: in a release build":
+    hedges_at_length, "long tier: walks some millions of states: in a release build":
     Bounds { writes: 2, puts: 1, losses: 0, lost_acks: false, ..HEDGES };
     reaping_hints_and_a_new_value_at_length,
-    "walks some millions of states: in a release build":
+    "long tier: walks some millions of states: in a release build":
     Bounds { writes: 3, repeats: 1, reap_orders: BOTH_ORDERS, ..REAPING_AND_HINTS };
     reaping_amid_given_up_writes_at_length,
-    "walks some millions of states: in a release build":
+    "long tier: walks some millions of states: in a release build":
     Bounds { give_ups: true, exchanges: 1, reap_orders: BOTH_ORDERS, ..REAPING_AMID_WRITES };
-    reaping_and_any_crash_at_length, "walks some millions of states: in a release build":
+    reaping_and_any_crash_at_length, "long tier: walks some millions of states: in a release build":
     Bounds {
         crash_kinds: ANY_CRASH,
         down: &[&[], &[1]],
@@ -294,6 +308,7 @@ at_length! {
 macro_rules! found {
     ($($test:ident: $broken:ident within $bounds:ident breaks $harm:ident;)*) => {
         $(#[test]
+        #[ignore = "full tier"]
         fn $test() {
             finds(Broken::$broken, $bounds, $harm);
         })*

@@ -223,15 +223,22 @@ fn what_was_taken_is_durable_on_a_majority() {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn every_broken_variant_of_it_is_found() {
     for variant in [
         Variant::PublishedByOne,
         Variant::OfferUnheld,
         Variant::AdoptInMemory,
     ] {
-        let found = (0..SEEDS).find_map(|seed| sabotage::with(variant, || play(seed)));
-        let found = found.unwrap_or_else(|| panic!("{variant:?} goes unnoticed"));
-        println!("{variant:?}: {found}");
+        let broken = |seed| sabotage::with(variant, || play(seed));
+        let found = (0..SEEDS).find_map(|seed| Some((seed, broken(seed)?)));
+        let (seed, found) = found.unwrap_or_else(|| panic!("{variant:?} goes unnoticed"));
+        println!("{variant:?}, seed {seed}: {found}");
+        assert_eq!(
+            play(seed),
+            None,
+            "seed {seed} fails without {variant:?} too"
+        );
     }
 }
 

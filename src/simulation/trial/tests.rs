@@ -81,6 +81,11 @@ fn found(subject: &Subject) -> (ClusterPlan, Played, Story) {
         let plan = ClusterPlan::of_seed(seed, 3, LASTS_MS);
         let played = play(subject, plan);
         if played.trouble.is_some() {
+            let control = play(&lawful_lines(), plan);
+            assert!(
+                control.trouble.is_none(),
+                "seed {seed} fails with a lawful module too"
+            );
             let (plan, played) = shrink(subject, plan, played);
             let story = story(subject, &played, plan.nodes).expect("it failed");
             println!("{}\n{}\n", story.headline, story.lines().join("\n"));
@@ -127,15 +132,19 @@ fn converges(subject: &Subject, seeds: std::ops::Range<u64>, lasts_ms: u64) {
     }
 }
 
-#[test]
-fn lawful_folds_and_data_types_converge() {
-    let lines = native(
+/// Returns a lawful reconciler: the union of lines.
+fn lawful_lines() -> Subject {
+    native(
         ModuleKind::Reconciler,
         Digest::of(b"lines"),
         &["a\n", "b\n", "a\nb\n", "c\n"],
         NativeGuests::answer,
-    );
-    converges(&lines, 0..4, LASTS_MS);
+    )
+}
+
+#[test]
+fn lawful_folds_and_data_types_converge() {
+    converges(&lawful_lines(), 0..4, LASTS_MS);
     let counter = native(
         ModuleKind::DataType,
         COUNTER,
