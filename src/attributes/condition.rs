@@ -9,6 +9,7 @@ use std::cmp::Ordering;
 
 use serde::{Deserialize, Serialize};
 
+use crate::nesting::nested;
 use crate::path::Path;
 use crate::{Attributes, Value};
 
@@ -18,7 +19,7 @@ pub enum Operand {
     Path(Path),
     Value(Value),
     /// The length of a string or binary, or the number of members.
-    Size(Box<Operand>),
+    Size(#[serde(deserialize_with = "nested")] Box<Operand>),
 }
 
 /// How two values are compared.
@@ -45,9 +46,9 @@ pub enum Condition {
     Between(Operand, Operand, Operand),
     In(Operand, Vec<Operand>),
     Exists(Path),
-    Not(Box<Condition>),
-    All(Vec<Condition>),
-    Any(Vec<Condition>),
+    Not(#[serde(deserialize_with = "nested")] Box<Condition>),
+    All(#[serde(deserialize_with = "nested")] Vec<Condition>),
+    Any(#[serde(deserialize_with = "nested")] Vec<Condition>),
 }
 
 impl Operand {

@@ -13,12 +13,14 @@
 //! | [`condition`] | conditions and filters |
 //! | [`update`] | what updates do |
 //! | [`schema`] | a table's keys, indexes and other settings |
+//! | [`nesting`] | the bound on recursion when an edit is decoded |
 //! | [`edit`] | one write, from its condition to what its client is told |
 
 pub mod condition;
 pub mod edit;
 mod fault;
 pub mod json;
+pub mod nesting;
 mod number;
 pub mod path;
 pub mod schema;

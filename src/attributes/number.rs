@@ -19,11 +19,32 @@ const MAX_POINT: i64 = 126;
 
 /// A number: `0.digits` times ten to the power of `point`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(try_from = "Decoded")]
 pub struct Number {
     is_negative: bool,
     /// Without zeros at either end; none for zero.
     digits: String,
     point: i16,
+}
+
+/// The fields of a [`Number`] as a peer sent them, before they are validated.
+#[derive(Deserialize)]
+struct Decoded {
+    is_negative: bool,
+    digits: String,
+    point: i16,
+}
+
+impl TryFrom<Decoded> for Number {
+    type Error = &'static str;
+
+    fn try_from(decoded: Decoded) -> Result<Self, Self::Error> {
+        if !decoded.digits.bytes().all(|digit| digit.is_ascii_digit()) {
+            return Err("a number has a character that is no digit");
+        }
+        Number::new(decoded.is_negative, &decoded.digits, decoded.point.into())
+            .map_err(|_| "a number is out of range")
+    }
 }
 
 impl Number {

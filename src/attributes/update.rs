@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use crate::nesting::nested;
 use crate::path::Path;
 use crate::value::MAX_LEVELS;
 use crate::{Attributes, Fault, MAX_ITEM_BYTES, Value, size_of_item};
@@ -17,11 +18,20 @@ pub enum Term {
     Path(Path),
     Value(Value),
     /// What is at the path, or else this.
-    IfMissing(Path, Box<Term>),
+    IfMissing(Path, #[serde(deserialize_with = "nested")] Box<Term>),
     /// Two lists in a row.
-    Append(Box<Term>, Box<Term>),
-    Plus(Box<Term>, Box<Term>),
-    Minus(Box<Term>, Box<Term>),
+    Append(
+        #[serde(deserialize_with = "nested")] Box<Term>,
+        #[serde(deserialize_with = "nested")] Box<Term>,
+    ),
+    Plus(
+        #[serde(deserialize_with = "nested")] Box<Term>,
+        #[serde(deserialize_with = "nested")] Box<Term>,
+    ),
+    Minus(
+        #[serde(deserialize_with = "nested")] Box<Term>,
+        #[serde(deserialize_with = "nested")] Box<Term>,
+    ),
 }
 
 /// What happens at one place.

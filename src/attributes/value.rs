@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use crate::Number;
+use crate::nesting::nested;
 
 /// The largest item, by [`size_of_item`].
 pub const MAX_ITEM_BYTES: usize = 400 << 10;
@@ -26,8 +27,8 @@ pub enum Value {
     Strings(BTreeSet<String>),
     Numbers(BTreeSet<Number>),
     Binaries(BTreeSet<Vec<u8>>),
-    List(Vec<Value>),
-    Map(Attributes),
+    List(#[serde(deserialize_with = "nested")] Vec<Value>),
+    Map(#[serde(deserialize_with = "nested")] Attributes),
 }
 
 /// The size of an item with its names, as DynamoDB counts it.

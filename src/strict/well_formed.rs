@@ -7,9 +7,6 @@
 //! Item versions, and timestamps inside items and requests, are not bounded, because a client can choose
 //! them in a restore. Code that computes with them must not overflow.
 
-use std::cell::Cell;
-
-use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
 use super::derived::Chore;
@@ -30,22 +27,10 @@ pub(crate) const MAX_MEMBERS: usize = 256;
 /// space for each.
 const MAX_DEPTH: u32 = 8;
 
-thread_local! {
-    /// How many calls of [`nested`] are running on this thread.
-    static DEPTH: Cell<u32> = const { Cell::new(0) };
-}
-
 /// Deserializes a recursive field, and fails if it nests too deeply. For `#[serde(deserialize_with)]`;
 /// the encoding is that of `T`.
 pub fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(from: D) -> Result<T, D::Error> {
-    let depth = DEPTH.get();
-    if depth >= MAX_DEPTH {
-        return Err(D::Error::custom("nested too deeply"));
-    }
-    DEPTH.set(depth + 1);
-    let value = T::deserialize(from);
-    DEPTH.set(depth);
-    value
+    kinfold_attributes::nesting::bounded(MAX_DEPTH, from)
 }
 
 /// Returns true if none of the numbers exceeds [`MAX_NUMBER`].

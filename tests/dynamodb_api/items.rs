@@ -171,3 +171,21 @@ fn partiql_statements_insert_update_select_and_delete() {
     );
     assert_eq!(table.pages("Scan", json!({})), [key("b", 2)]);
 }
+
+#[test]
+fn the_most_deeply_nested_conditions_are_evaluated() {
+    let table = Table::create("nested", json!({}));
+    table.put(key("a", 1));
+    // The parser accepts 300 levels, and an expression of 4 KB.
+    let negations = format!("{}pk=:v", "NOT ".repeat(290));
+    let alternatives = format!("{}pk=:v{}", "a=b OR c<>d AND(".repeat(235), ")".repeat(235));
+    for condition in [negations, alternatives] {
+        let update = json!({
+            "Key": key("a", 1),
+            "ConditionExpression": condition,
+            "UpdateExpression": "SET seen = :v",
+            "ExpressionAttributeValues": {":v": {"S": "a"}},
+        });
+        table.call("UpdateItem", update);
+    }
+}

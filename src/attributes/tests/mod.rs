@@ -224,3 +224,44 @@ fn an_item_ends_by_a_number_of_seconds_that_is_not_long_ago() {
         assert_eq!(shape().end_of(&item, now_us), end_us, "{value}");
     }
 }
+
+#[test]
+fn decoding_rejects_unbounded_nesting() {
+    use crate::condition::{Condition, Operand};
+    use crate::update::Term;
+
+    fn assert_rejected<T: serde::de::DeserializeOwned>(level: &[u8]) {
+        let decoded = postcard::from_bytes::<T>(&level.repeat(1_000_000));
+        assert_eq!(decoded.err(), Some(postcard::Error::SerdeDeCustom));
+    }
+    // A level is the index of a recursive variant, and what precedes its recursive field.
+    assert_rejected::<Operand>(&[2]);
+    for level in [&[4][..], &[5, 1], &[6, 1]] {
+        assert_rejected::<Condition>(level);
+    }
+    for level in [
+        &[2, 0, 0][..],
+        &[3],
+        &[4],
+        &[5],
+        &[3, 1, 4],
+        &[4, 1, 4],
+        &[5, 1, 4],
+    ] {
+        assert_rejected::<Term>(level);
+    }
+    for level in [&[8, 1][..], &[9, 1, 0]] {
+        assert_rejected::<crate::Value>(level);
+    }
+}
+
+#[test]
+fn decoding_rejects_invalid_numbers() {
+    let decode = |digits: &str, point: i16| {
+        let bytes = postcard::to_stdvec(&(false, digits, point)).expect("it encodes");
+        postcard::from_bytes::<crate::Number>(&bytes).ok()
+    };
+    assert_eq!(decode("15", 1), "1.5".parse().ok());
+    assert_eq!(decode("1!", 1), None);
+    assert_eq!(decode("1", i16::MAX), None);
+}
