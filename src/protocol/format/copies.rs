@@ -214,7 +214,13 @@ mod tests {
 
     use super::*;
     use crate::merkle::Sum;
-    use crate::samples::rows;
+    use crate::samples::row_after;
+
+    /// Generates rows with up to five writes.
+    fn rows() -> impl Strategy<Value = crate::replica::Row> {
+        let write = (any::<bool>(), any::<bool>(), 1u64..4, "[a-z]{0,40}");
+        prop::collection::vec(write, 0..6).prop_map(row_after)
+    }
 
     fn pieces() -> impl Strategy<Value = Vec<Piece>> {
         let key = (
