@@ -251,6 +251,16 @@ mod tests {
         );
     }
 
+    /// In this run two nodes leave while their anti-entropy sessions are stalled. If the sessions
+    /// resumed, they would write rows during the final reads.
+    #[test]
+    fn node_that_has_left_ends_its_anti_entropy_sessions() {
+        let seed = 4_133;
+        let played = play(seed, SimulationPlan::of_seed(seed, Tempo::Hectic));
+        assert!(played.faults.contains_key(&FaultKind::Leave));
+        assert_eq!(played.violation, None);
+    }
+
     #[test]
     fn the_same_seed_gives_the_same_run() {
         let hash = |seed| {

@@ -252,6 +252,14 @@ impl Exchange {
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &Trees) {
         let now_ms = io.now.monotonic_ms;
         let ids: Vec<SessionId> = self.sessions.keys().copied().collect();
+        if io.cluster.membership.is_removed(io.me) {
+            // A stalled session could resume after this node has left, and fetch rows again.
+            self.waiting.clear();
+            for id in ids {
+                self.end_session(io, id, false);
+            }
+            return;
+        }
         for id in ids {
             self.with_session(io, id, |running| running.session.on_tick(trees, now_ms));
         }
