@@ -32,7 +32,7 @@ const MAX_THREADS: usize = 64;
 /// Random seeds begin below this, so that they are easy to type.
 const RANDOM_SEEDS: u64 = 1 << 32;
 /// From this many seeds on, a check that never ran fails the command. The rarest check runs in about
-/// one seed in ten, so a smaller sample may miss it by chance.
+/// one seed in twenty, so a smaller sample may miss it by chance.
 const FULL_COVERAGE_SEEDS: u64 = 200;
 const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;

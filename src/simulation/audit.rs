@@ -47,7 +47,7 @@ impl StoreAudit {
         self.slow_clock_values.contains(value)
     }
 
-    /// Records that a starting node told its store to continue the sequence numbers from this time.
+    /// Records that a starting node has its store continue the sequence numbers from this time.
     pub fn record_log_start(&mut self, incarnation: u64, now_us: u64) {
         let files = (incarnation, 0)..=(incarnation, u32::MAX);
         for (log, highest) in self.highest_sequences.range(files) {

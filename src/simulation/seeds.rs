@@ -11,6 +11,9 @@ use super::plan::{SimulationPlan, Tempo};
 /// Seeds without special findings.
 pub const HECTIC: std::ops::Range<u64> = 0..24;
 pub const CALM: std::ops::Range<u64> = 0..4;
+/// Hectic seeds with faults that rarely occur: `twin`, `lying-disk`, and `snapshot` without and with
+/// a strict table.
+const RARE_FAULTS: [u64; 4] = [30, 31, 4_285, 4_569];
 /// How long a calm one of these runs lasts.
 const CALM_LASTS_MS: u64 = 180_000;
 
@@ -168,6 +171,7 @@ pub const FAILED: &[Failed] = &[
 /// All plans that every build plays, with their seeds.
 pub fn plans() -> Vec<(u64, SimulationPlan)> {
     let mut plans: Vec<(u64, SimulationPlan)> = HECTIC
+        .chain(RARE_FAULTS)
         .map(|seed| (seed, SimulationPlan::of_seed(seed, Tempo::Hectic)))
         .collect();
     plans.extend(CALM.map(|seed| {
