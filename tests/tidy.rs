@@ -306,6 +306,9 @@ fn made_public(line: &str) -> Option<&str> {
     (visible && KINDS.contains(&kind)).then_some(name)
 }
 
+/// Items that only the tests of other crates use, which `#[cfg(test)]` would hide from them.
+const FOR_TESTS_OF_OTHER_CRATES: &[&str] = &["holds_module", "revoke_unnamed"];
+
 /// What is public for the sake of tests alone is marked `#[cfg(test)]`, or goes.
 #[test]
 fn nothing_is_public_that_nobody_needs() {
@@ -331,7 +334,9 @@ fn nothing_is_public_that_nobody_needs() {
     for (name, code) in files.iter().filter(|(name, _)| name.starts_with("src/")) {
         let mut marked = false;
         for line in code.lines() {
-            if let Some(item) = made_public(line).filter(|item| uses[item] == 1 && !marked) {
+            let is_unused =
+                |item: &&str| uses[item] == 1 && !FOR_TESTS_OF_OTHER_CRATES.contains(item);
+            if let Some(item) = made_public(line).filter(|item| is_unused(item) && !marked) {
                 idle.push(format!("{name}: {item}"));
             }
             let attribute = line.trim_start().starts_with("#[");

@@ -75,7 +75,8 @@ Exit codes:
   4 conflict: siblings that nobody folded   5 not available now: try again
   6 unchecked: the law check could try nothing on a module
   7 a dry run found a difference or a failure
-  8 the endpoint does not have this path: it is no node, a proxy, or another release";
+  8 the endpoint does not have this path: it is no node, a proxy, or another release
+  70 a node stopped after an internal error   74 a node stopped because an fsync failed";
 
 /// A replicated store whose conflicts are folded by WebAssembly modules
 #[derive(Parser, Debug)]

@@ -1,0 +1,41 @@
+//! Bounds the recursion of deserialization, so that no input from a peer overflows the stack.
+
+use std::cell::Cell;
+
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer};
+
+/// How deeply the expressions and values of an edit may nest. The parser accepts 300 levels of
+/// parentheses, each of which can hold an `OR` and an `AND`, and a value adds up to 32.
+const MAX_EDIT_DEPTH: u32 = 700;
+
+thread_local! {
+    /// How many calls of [`bounded`] are running on this thread.
+    static DEPTH: Cell<u32> = const { Cell::new(0) };
+}
+
+/// Deserializes a recursive field, whose encoding stays that of `T`.
+///
+/// # Errors
+/// If the field lies within `max_depth` other such fields.
+pub fn bounded<'de, D, T>(max_depth: u32, from: D) -> Result<T, D::Error>
+where
+    D: Deserializer<'de>,
+    T: Deserialize<'de>,
+{
+    let depth = DEPTH.get();
+    if depth >= max_depth {
+        return Err(D::Error::custom("nested too deeply"));
+    }
+    DEPTH.set(depth + 1);
+    let value = T::deserialize(from);
+    DEPTH.set(depth);
+    value
+}
+
+/// Deserializes a recursive field of an edit; for `#[serde(deserialize_with)]`.
+pub(crate) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    from: D,
+) -> Result<T, D::Error> {
+    bounded(MAX_EDIT_DEPTH, from)
+}
