@@ -328,6 +328,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "full tier"]
     fn an_upload_is_checked_and_described() {
         let folder = tempfile::tempdir().expect("a folder");
         let registry = registry(&folder);

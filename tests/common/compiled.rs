@@ -4,15 +4,38 @@
 //! A node takes only what its own compiler made of the same bytes; see `reconcile/wasm/compiled.rs`.
 
 use std::fs;
+use std::io::{BufRead, BufReader};
 use std::path::Path;
+use std::process::{Command, Stdio};
+use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Where they are between two nodes.
-const SHARED: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/compiled");
+const SHARED: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
 
 /// Gives a node that starts what others have compiled.
 pub fn lend(data_dir: &Path) {
+    static BUILT_INS: Once = Once::new();
+    BUILT_INS.call_once(compile_built_ins);
     copy(Path::new(SHARED), &data_dir.join("compiled"));
+}
+
+/// Fills the cache with the built-in modules, which the first nodes would otherwise all compile at once.
+fn compile_built_ins() {
+    let mut child = Command::new(super::KINFOLD)
+        .args(["dev", "--nodes", "1", "--port-base", "0", "--json"])
+        .env_clear()
+        .env("XDG_CACHE_HOME", env!("CARGO_TARGET_TMPDIR"))
+        .stdout(Stdio::piped())
+        .spawn()
+        .expect("the program runs");
+    super::watch(&child);
+    // It prints one line when its modules are compiled.
+    let mut stdout = BufReader::new(child.stdout.take().expect("a pipe"));
+    stdout.read_line(&mut String::new()).expect("UTF-8");
+    super::signals::terminate(&child);
+    super::wait(&mut child);
+    super::forget(&child);
 }
 
 /// Keeps what a node has compiled.

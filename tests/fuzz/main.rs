@@ -472,19 +472,20 @@ fn frame(message: &Message) -> Vec<u8> {
 #[test]
 fn peer_frames() {
     let messages = [samples::one_of_each(), samples::release_0_3::messages()];
-    fuzz_frames("peer frames", &messages.concat());
+    let bound = Bound {
+        per_byte: 64,
+        constant: 8 << 10,
+    };
+    fuzz_frames("peer frames", &messages.concat(), bound);
 }
 
 /// Fuzzes the frame decoder, starting from these messages.
-fn fuzz_frames(target: &str, messages: &[Message]) {
+fn fuzz_frames(target: &str, messages: &[Message], bound: Bound) {
     let payload = |message| frame(message)[codec::HEADER_BYTES..].to_vec();
     fuzz(
         target,
         messages.iter().map(payload).collect(),
-        Bound {
-            per_byte: 64,
-            constant: 8 << 10,
-        },
+        bound,
         |payload| {
             let length = u32::try_from(payload.len()).expect("small");
             let mut frame = length.to_be_bytes().to_vec();

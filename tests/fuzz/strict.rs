@@ -60,7 +60,7 @@ fn frames_with_raft_group_and_bootstrap_messages() {
         message: format::decode(bytes, NEWEST).expect("a pinned message"),
     };
     let messages: Vec<Message> = pinned("group-message").iter().map(message).collect();
-    fuzz_frames("strict frames", &messages);
+    fuzz_frames("strict frames", &messages, MEMORY);
 }
 
 #[test]

@@ -112,6 +112,7 @@ impl Mistake {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn every_mistake_is_found_on_every_seed_and_shown_small() {
     for mistake in &MISTAKES {
         let module = mistake.module();
@@ -170,6 +171,7 @@ no longer what it says.
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_page_is_what_the_check_says() {
     let written = fs::read_to_string(below_root("docs/mistakes.md")).expect("docs/mistakes.md");
     assert!(

@@ -44,6 +44,7 @@ impl Ready {
 }
 
 #[test]
+#[ignore = "full tier"]
 fn the_built_ins_are_lawful() {
     for (name, bytes) in built_ins() {
         for seed in [1, 2] {

@@ -464,7 +464,7 @@ fn extreme_request_time_and_history_retention_do_not_overflow() {
 
 #[test]
 fn edit_with_an_invalid_number_is_rejected() {
-    let number = Value::Number(recode(&(false, "é", 100_i16)));
+    let number = Value::Number("77".parse().expect("a number"));
     let partition = Key {
         name: "n".into(),
         type_name: "N".into(),
@@ -484,7 +484,13 @@ fn edit_with_an_invalid_number_is_rejected() {
         counts: false,
     };
     let mut world = three();
-    let edit = Ask::Edit(Bytes::from(edit.write()));
+    let mut bytes = edit.write();
+    let digits = bytes
+        .windows(2)
+        .position(|pair| pair == b"77")
+        .expect("the digits");
+    bytes[digits..digits + 2].copy_from_slice("é".as_bytes());
+    let edit = Ask::Edit(Bytes::from(bytes));
     let response = ask_of(
         &mut world,
         1,
