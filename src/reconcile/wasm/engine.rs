@@ -37,9 +37,7 @@ pub(super) enum Room {
 }
 
 /// How many calls may run at once.
-pub(super) fn most_calls(limits: &SandboxLimits) -> usize {
-    limits.worker_count().max(MAX_WORKERS) + MAX_SLOW_CALLS + MAX_OTHER_CALLS
-}
+pub(super) const MAX_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MAX_OTHER_CALLS;
 
 /// Makes an engine for these limits. If the process may not have so much address space (because of
 /// `ulimit -v`, or a processor with 39-bit addresses), the memories get less room.
@@ -82,7 +80,7 @@ pub(super) fn engine_with(limits: &SandboxLimits, room: Room) -> wasmtime::Resul
 
 /// Room for all calls, made once.
 fn pool(limits: &SandboxLimits) -> PoolingAllocationConfig {
-    let calls = most_calls(limits) as u32;
+    let calls = MAX_CALLS as u32;
     let mut pool = PoolingAllocationConfig::new();
     pool.total_component_instances(calls)
         .total_core_instances(calls * MAX_CORE_INSTANCES)

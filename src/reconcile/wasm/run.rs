@@ -14,7 +14,7 @@ use wasmtime::{Engine, ResourceLimiter, Store, StoreContextMut, Trap, UpdateDead
 use super::abi::{self, Description, Outcome};
 use super::compiled::CodeCache;
 use super::engine::{
-    MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES, engine, most_calls,
+    MAX_CALLS, MAX_CORE_INSTANCES, MAX_MEMORIES, MAX_TABLE_ELEMENTS, MAX_TABLES, engine,
 };
 use super::epochs::{EPOCH_MS, Epochs};
 use super::failure::{Bounds, Failure, InvalidModule, classify, one_line};
@@ -306,7 +306,7 @@ impl Sandbox {
             words: Words::default(),
         };
         let in_hand = self.epochs.begin();
-        if in_hand.running > most_calls(&self.limits) as u64 {
+        if in_hand.running > MAX_CALLS as u64 {
             return Err(Failure::Busy);
         }
         let quantum = next_look(&mut guest, QUANTUM_EPOCHS);
