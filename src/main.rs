@@ -28,6 +28,27 @@ pub static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
     Some(unsafe { &*text.as_ptr() })
 };
 
+/// Keeps the memory use of glibc's allocator close to that of jemalloc. By default it reserves 64 MiB
+/// of address space for each thread, and each thread keeps the large values that it has freed.
+#[cfg(all(not(feature = "jemalloc"), target_os = "linux", target_env = "gnu"))]
+#[allow(unsafe_code)]
+fn configure_system_allocator() {
+    /// Few enough for `ulimit -v` of 1 GB; the busiest threads still get an arena each.
+    const MAX_ARENAS: i32 = 4;
+    /// Allocations of this size go back to the system when they are freed.
+    const MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
+    /// How much free memory an arena keeps, so that ordinary requests cause no system calls.
+    const TRIM_THRESHOLD_BYTES: i32 = 8 << 20;
+    // SAFETY: `mallopt` takes only integers, and no other thread is running yet.
+    unsafe {
+        libc::mallopt(libc::M_ARENA_MAX, MAX_ARENAS);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, MMAP_THRESHOLD_BYTES);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, TRIM_THRESHOLD_BYTES);
+    }
+}
+
 fn main() -> ExitCode {
+    #[cfg(all(not(feature = "jemalloc"), target_os = "linux", target_env = "gnu"))]
+    configure_system_allocator();
     kinfold::cli::run(std::env::args_os())
 }
