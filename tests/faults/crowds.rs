@@ -272,7 +272,17 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
         let path = format!("{path}?timeout_ms=60000");
         std::thread::scope(|scope| {
             for _ in 0..READERS {
-                scope.spawn(|| cluster.at(0).get(&path).is(status));
+                scope.spawn(|| {
+                    // A node that got no CPU for a second rejects the requests that waited meanwhile.
+                    let reply = eventually("the node is ready", || {
+                        let reply = cluster.at(0).get(&path);
+                        if reply.status == 503 && reply.problem().code == "not_ready" {
+                            return Err(reply.text());
+                        }
+                        Ok(reply)
+                    });
+                    reply.is(status)
+                });
             }
         });
     }
