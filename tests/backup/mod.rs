@@ -9,7 +9,6 @@ mod strict;
 mod whole;
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 

@@ -1,15 +1,14 @@
 //! `kinfold serve` and `kinfold dev`: how they begin, and how they end.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, Command, Stdio};
 
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::{Ran, command};
 use crate::common::{
-    Cluster, Expect, Http, Launch, Node, Plan, forget, free_port, item, signals, until, wait, watch,
+    Cluster, Expect, Launch, Node, Plan, forget, free_port, item, signals, until, wait, watch,
 };
 
 /// Runs `kinfold serve` with this config file to its end.

@@ -127,11 +127,13 @@ export async function startCluster(count: number, config: string): Promise<Clust
 interface State {
   members: { status: string }[];
   under_replicated: number;
+  /** Problems of strict tables, if there are such tables. */
+  strict?: { says: string[] };
 }
 
-function isWhole({ members, under_replicated }: State, count: number): boolean {
+function isWhole({ members, under_replicated, strict }: State, count: number): boolean {
   const up = members.filter(({ status }) => status === "up");
-  return up.length === count && under_replicated === 0;
+  return up.length === count && under_replicated === 0 && !strict?.says.length;
 }
 
 /** Tables as a config file has them. */
