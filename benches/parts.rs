@@ -8,7 +8,7 @@
 //! `cargo bench --features bench --bench parts` measures all of them in some minutes, and with a
 //! name (`-- sync`) those whose name has it in it; criterion says by how much each
 //! differs from the run before. The same scenes are counted in instructions by
-//! `instructions`, which is what CI looks at: seconds of another machine say nothing.
+//! `instructions`, which the long test tier runs: seconds of another machine say nothing.
 
 use std::time::Duration;
 
