@@ -151,24 +151,17 @@ async fn main() -> anyhow::Result<()> {
             row.push(format!("{:.0} {}", figures.done, work.unit()));
             row
         };
-        table.add_row(row(
-            "without",
-            &median_of(rounds.iter().map(|round| &round.0)),
-        ));
+        table.add_row(row("without", &median_of(rounds.iter().map(|round| &round.0))));
         table.add_row(row("with", &median_of(rounds.iter().map(|round| &round.1))));
         let mut ratios = vec![name.clone(), "ratio".to_owned()];
         for field in TAILS {
-            let mut all: Vec<f64> = rounds
-                .iter()
-                .map(|(quiet, busy)| field(busy) / field(quiet))
-                .collect();
+            let mut all: Vec<f64> =
+                rounds.iter().map(|(quiet, busy)| field(busy) / field(quiet)).collect();
             let (low, middle, high) = quartiles(&mut all);
             ratios.push(format!("{middle:.2} ({low:.2} to {high:.2})"));
         }
-        let mut more: Vec<f64> = rounds
-            .iter()
-            .map(|(quiet, busy)| busy.cores - quiet.cores)
-            .collect();
+        let mut more: Vec<f64> =
+            rounds.iter().map(|(quiet, busy)| busy.cores - quiet.cores).collect();
         ratios.push(format!("{:+.2}", quartiles(&mut more).1));
         ratios.push(format!("log {} MB", log_bytes >> 20));
         table.add_row(ratios);
@@ -191,38 +184,23 @@ struct Measured {
 async fn measure(args: &Args, work: Work) -> anyhow::Result<Measured> {
     let data = tempfile::tempdir()?;
     let percent = args.percent;
-    let config = format!(
-        "[cluster]\nbackground_percent = {percent}\n{}{TABLES}",
-        work.config()
-    );
+    let config = format!("[cluster]\nbackground_percent = {percent}\n{}{TABLES}", work.config());
     std::fs::write(data.path().join("kinfold.toml"), config)?;
     let servers = Servers::start(data.path(), &args.server, "commit", &[]).await?;
-    let mut lab = Lab {
-        args,
-        keys: work.keys(args.keys),
-        servers,
-        rates: [0.0; 2],
-        helper: None,
-    };
+    let mut lab = Lab { args, keys: work.keys(args.keys), servers, rates: [0.0; 2], helper: None };
     let largest = Arc::new(AtomicU64::new(0));
     let watch = tokio::spawn(watch_logs(data.path().to_owned(), largest.clone()));
     eprintln!("{work:?}: loading {} items", lab.keys);
-    lab.bench("put", None, &["--load-only", "--connections", "96"])
-        .await?;
+    lab.bench("put", None, &["--load-only", "--connections", "96"]).await?;
     lab.rest(work).await?;
     for (rate, workload) in [(0, "get"), (1, "put")] {
         let seconds = &args.seconds.to_string();
-        let best = lab
-            .bench(workload, None, &["--no-load", "--seconds", seconds])
-            .await?;
+        let best = lab.bench(workload, None, &["--no-load", "--seconds", seconds]).await?;
         // Together they are one load: half of each share.
         let per_second = best["total"]["per_second"].as_f64().context("a rate")?;
         lab.rates[rate] = per_second * args.load / 2.0;
     }
-    eprintln!(
-        "{:.0} gets and {:.0} puts a second",
-        lab.rates[0], lab.rates[1]
-    );
+    eprintln!("{:.0} gets and {:.0} puts a second", lab.rates[0], lab.rates[1]);
     let mut rounds = Vec::new();
     for round in 0..args.rounds {
         lab.rest(work).await?;
@@ -252,10 +230,7 @@ async fn measure(args: &Args, work: Work) -> anyhow::Result<Measured> {
         "there was no more of it with than without: {with} and {without} {}",
         work.unit()
     );
-    Ok(Measured {
-        rounds,
-        log_bytes: largest.load(Ordering::Relaxed),
-    })
+    Ok(Measured { rounds, log_bytes: largest.load(Ordering::Relaxed) })
 }
 
 /// The latencies that are shown, in this order.
@@ -299,11 +274,7 @@ async fn watch_logs(data: PathBuf, largest: Arc<AtomicU64>) {
     loop {
         for name in NAMES.iter().chain(&["d"]) {
             // A folder that is being wiped or is not there yet has no logs.
-            for file in std::fs::read_dir(data.join(name))
-                .into_iter()
-                .flatten()
-                .flatten()
-            {
+            for file in std::fs::read_dir(data.join(name)).into_iter().flatten().flatten() {
                 let is_log = file.file_name().to_string_lossy().ends_with("-wal");
                 if is_log && let Ok(metadata) = file.metadata() {
                     largest.fetch_max(metadata.len(), Ordering::Relaxed);
@@ -334,21 +305,13 @@ impl Lab<'_> {
             command.args(["--rate", &rate.to_string()]);
         }
         let output = tokio::task::spawn_blocking(move || command.output()).await??;
-        ensure!(
-            output.status.success(),
-            "the load failed: {}",
-            output.status
-        );
+        ensure!(output.status.success(), "the load failed: {}", output.status);
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
     /// The load, at its rates.
     async fn figures(&self, work: Work) -> anyhow::Result<Figures> {
-        let before = (
-            self.servers.cpu_seconds()?,
-            self.sum(work.metric()).await?,
-            Instant::now(),
-        );
+        let before = (self.servers.cpu_seconds()?, self.sum(work.metric()).await?, Instant::now());
         let seconds = (self.args.seconds * work.stretch()).to_string();
         let gets = ["--no-load", "--seconds", &seconds];
         let puts = ["--no-load", "--seconds", &seconds, "--seed", "2"];
@@ -407,10 +370,7 @@ impl Lab<'_> {
     /// Starts a shell that runs the program on this file until it is ended.
     fn again_and_again(&mut self, script: &str, file: &Path) -> anyhow::Result<()> {
         let mut shell = Command::new("sh");
-        shell
-            .args(["-c", script, "sh"])
-            .arg(file)
-            .arg(&self.args.server);
+        shell.args(["-c", script, "sh"]).arg(file).arg(&self.args.server);
         shell.arg(self.servers.addresses.join(",")).process_group(0);
         self.helper = Some(shell.spawn()?);
         Ok(())
@@ -449,9 +409,7 @@ impl Lab<'_> {
         if let Some(mut helper) = self.helper.take() {
             // The shell and what it runs.
             let group = i32::try_from(helper.id()).map(|id| -id);
-            let _ = Command::new("kill")
-                .args(["--", &group.unwrap_or(0).to_string()])
-                .status();
+            let _ = Command::new("kill").args(["--", &group.unwrap_or(0).to_string()]).status();
             let _ = helper.wait();
         }
     }
@@ -465,12 +423,8 @@ impl Lab<'_> {
                 self.servers.kill(STRUCK)?;
                 let rate = Some(2.0 * self.rates[1]);
                 let seconds = &self.args.seconds.to_string();
-                self.bench(
-                    "put",
-                    rate,
-                    &["--no-load", "--seed", "3", "--seconds", seconds],
-                )
-                .await?;
+                self.bench("put", rate, &["--no-load", "--seed", "3", "--seconds", seconds])
+                    .await?;
                 self.servers.revive(STRUCK)?;
             }
             Work::Return => {
@@ -569,9 +523,5 @@ fn tails(report: &Value, operation: &str) -> anyhow::Result<Tails> {
         Some(us) => Ok(us),
         None => bail!("no {operation} succeeded: {report}"),
     };
-    Ok(Tails {
-        p50: of("p50")?,
-        p99: of("p99")?,
-        p999: of("p999")?,
-    })
+    Ok(Tails { p50: of("p50")?, p99: of("p99")?, p999: of("p999")? })
 }

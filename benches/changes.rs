@@ -125,9 +125,7 @@ async fn wait(args: &Args, servers: &Servers, readers: usize) -> anyhow::Result<
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
-    let data = tempfile::Builder::new()
-        .prefix("kinfold-changes-")
-        .tempdir()?;
+    let data = tempfile::Builder::new().prefix("kinfold-changes-").tempdir()?;
     std::fs::write(data.path().join("kinfold.toml"), format!("{TABLES}{KEPT}"))?;
     let servers = Servers::start(data.path(), &args.server, "commit", &[]).await?;
     let next = Arc::new(AtomicU64::new(0));
@@ -146,10 +144,7 @@ async fn main() -> anyhow::Result<()> {
     let median = ratios.get(ratios.len() / 2).context("a round")?;
     println!("keeping changes: {median:.2} times the processor time of a put");
     let (count, took_s) = catch_up(&servers).await?;
-    println!(
-        "catching up: {count} items in {took_s:.1} s, {:.0} a second",
-        count as f64 / took_s
-    );
+    println!("catching up: {count} items in {took_s:.1} s, {:.0} a second", count as f64 / took_s);
     let alone = wait(&args, &servers, 0).await?;
     let waited = wait(&args, &servers, args.readers).await?;
     println!(

@@ -44,10 +44,8 @@ const BUILD: Option<&str> = option_env!("KINFOLD_BENCH_BUILD");
 /// Whose instructions are left out: real time decides how often these run, and under
 /// callgrind fifty times as much of it passes. A node's ticks, and what tokio does
 /// before it sleeps and after.
-const DRIVEN_BY_TIME: [&str; 2] = [
-    "kinfold_node::tasks::tick::*",
-    "tokio::runtime::time::Driver::park_internal*",
-];
+const DRIVEN_BY_TIME: [&str; 2] =
+    ["kinfold_node::tasks::tick::*", "tokio::runtime::time::Driver::park_internal*"];
 /// What writes the book.
 const ACCEPT: &str = "scripts/count-instructions.sh --accept";
 
@@ -88,10 +86,7 @@ fn main() -> anyhow::Result<ExitCode> {
             BUILD.is_some(),
             "the book is written by {ACCEPT}, which builds as it should be counted"
         );
-        let book = Book {
-            counted_with: circumstances,
-            scenes: counts,
-        };
+        let book = Book { counted_with: circumstances, scenes: counts };
         std::fs::write(&path, book.text()).with_context(|| format!("{}", path.display()))?;
         println!("{} scenes are in {}", book.scenes.len(), path.display());
         return Ok(ExitCode::SUCCESS);
@@ -151,10 +146,7 @@ fn report(book: &Book, counts: &BTreeMap<String, Entry>, here: &Circumstances) -
         number(Verdict::New),
         number(Verdict::Gone),
     );
-    println!(
-        "Where a scene's instructions go: callgrind_annotate {}/SCENE",
-        profiles().display()
-    );
+    println!("Where a scene's instructions go: callgrind_annotate {}/SCENE", profiles().display());
     println!("If this is meant to be so: {ACCEPT}, and say why in the commit.");
     ExitCode::FAILURE
 }
@@ -182,9 +174,7 @@ fn version_of(program: &str) -> Option<String> {
 /// Where the profiles lie.
 fn profiles() -> PathBuf {
     let target = std::env::var_os("CARGO_TARGET_DIR").map_or("target".into(), PathBuf::from);
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join(target)
-        .join("instructions")
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(target).join("instructions")
 }
 
 /// Runs the scenes whose names hold this under callgrind.
@@ -223,10 +213,8 @@ fn count(only: &str) -> anyhow::Result<BTreeMap<String, Entry>> {
         for read in [before, during] {
             std::fs::remove_file(&read).with_context(|| format!("{}", read.display()))?;
         }
-        let entry = Entry {
-            instructions: total / times.parse::<u64>()?,
-            spread_percent: spread.parse()?,
-        };
+        let entry =
+            Entry { instructions: total / times.parse::<u64>()?, spread_percent: spread.parse()? };
         let twice = counts.insert(name.to_owned(), entry);
         ensure!(twice.is_none(), "two scenes are called {name:?}");
     }

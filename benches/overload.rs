@@ -179,11 +179,7 @@ fn head(bytes: &[u8]) -> anyhow::Result<Option<Head>> {
             }
         }
     }
-    Ok(Some(Head {
-        status,
-        whole_bytes: end + 4 + length,
-        stays,
-    }))
+    Ok(Some(Head { status, whole_bytes: end + 4 + length, stays }))
 }
 
 /// Whether a request was carried out.
@@ -373,24 +369,15 @@ async fn fill(args: &Args, servers: &Servers) -> anyhow::Result<()> {
 }
 
 fn megabytes(bytes: &[u64]) -> String {
-    let each: Vec<String> = bytes
-        .iter()
-        .map(|bytes| (bytes >> 20).to_string())
-        .collect();
+    let each: Vec<String> = bytes.iter().map(|bytes| (bytes >> 20).to_string()).collect();
     each.join(" ")
 }
 
 async fn measure(args: &Args, server: &Path, under: &[&str]) -> anyhow::Result<()> {
-    let data = tempfile::Builder::new()
-        .prefix("kinfold-overload-")
-        .tempdir()?;
+    let data = tempfile::Builder::new().prefix("kinfold-overload-").tempdir()?;
     let servers = Servers::start(data.path(), server, &args.durability, under).await?;
     println!("{}, run by {under:?}", server.display());
-    if args
-        .phases
-        .iter()
-        .any(|phase| phase == "get" || phase == "mix")
-    {
+    if args.phases.iter().any(|phase| phase == "get" || phase == "mix") {
         fill(args, &servers).await?;
     }
     let mut table = Table::new();

@@ -123,11 +123,7 @@ impl NodeConfig {
 
     /// The seeds, or the node itself if it has none.
     pub fn seeds_or_self(&self, bound: SocketAddr) -> Vec<Address> {
-        if self.seeds.is_empty() {
-            vec![self.advertised(bound)]
-        } else {
-            self.seeds.clone()
-        }
+        if self.seeds.is_empty() { vec![self.advertised(bound)] } else { self.seeds.clone() }
     }
 }
 
@@ -160,23 +156,14 @@ pub struct ClusterConfig {
     /// How many nodes hold a partition, fixed when the cluster is founded.
     pub replicas: u32,
     /// How often a node gossips with a peer.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub gossip_interval: Duration,
     /// How often a pair of primaries compares a partition.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub exchange_interval: Duration,
     /// How old a tombstone must be before it may be forgotten, and the time between two checks for
     /// such tombstones; longer than any message can be under way.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub reap_after: Duration,
     /// How much of a store's time goes to background work while clients send requests all the time;
     /// see `protocol/repair/budget.rs`.
@@ -249,18 +236,11 @@ impl NodeSettings {
 pub enum ConfigError {
     /// The file cannot be read.
     #[error("cannot read the config file {}: {source}", path.display())]
-    Unreadable {
-        path: PathBuf,
-        source: std::io::Error,
-    },
+    Unreadable { path: PathBuf, source: std::io::Error },
     /// The value is not valid. `place` is empty, or says where it is and ends with a colon and a
     /// space.
     #[error("{place}{key}: {reason}")]
-    Invalid {
-        place: String,
-        key: String,
-        reason: String,
-    },
+    Invalid { place: String, key: String, reason: String },
 }
 
 /// The file as it was parsed, before any checks.
@@ -283,10 +263,7 @@ struct Fault {
 }
 
 fn fault(key: &[&str], reason: impl Into<String>) -> Fault {
-    Fault {
-        key: key.iter().map(ToString::to_string).collect(),
-        reason: reason.into(),
-    }
+    Fault { key: key.iter().map(ToString::to_string).collect(), reason: reason.into() }
 }
 
 impl Config {
@@ -295,10 +272,8 @@ impl Config {
         match path {
             None => Config::parse("", "", overrides),
             Some(path) => {
-                let text = read::text(path).map_err(|source| ConfigError::Unreadable {
-                    path: path.to_owned(),
-                    source,
-                })?;
+                let text = read::text(path)
+                    .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
                 Config::parse(&text, &path.display().to_string(), overrides)
             }
         }
@@ -329,20 +304,14 @@ impl Config {
                 _ => None,
             };
             let place = match overridden {
-                Some(key) => format!(
-                    "--{} or KINFOLD_{}: ",
-                    key.replace('_', "-"),
-                    key.to_uppercase()
-                ),
+                Some(key) => {
+                    format!("--{} or KINFOLD_{}: ", key.replace('_', "-"), key.to_uppercase())
+                }
                 None => Lines::of(text)
                     .line_of(&key)
                     .map_or_else(String::new, |line| place(file, Some(line))),
             };
-            ConfigError::Invalid {
-                place,
-                key: key.join("."),
-                reason,
-            }
+            ConfigError::Invalid { place, key: key.join("."), reason }
         })?;
         let document: toml::Table = toml::from_str(text).unwrap_or_default();
         let mut warnings = units::warnings(&document);
@@ -381,10 +350,7 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
     file.tls.check()?;
     file.serving.check()?;
     if file.tables.len() > MAX_TABLES {
-        return Err(fault(
-            &["tables"],
-            format!("a cluster holds at most {MAX_TABLES} tables"),
-        ));
+        return Err(fault(&["tables"], format!("a cluster holds at most {MAX_TABLES} tables")));
     }
     let mut tables = BTreeMap::new();
     for (name, definition) in file.tables {
@@ -419,9 +385,7 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
 
 fn check_name(name: &str) -> Result<(), String> {
     let fits = (1..=MAX_NODE_NAME_BYTES).contains(&name.len())
-        && name
-            .bytes()
-            .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
     if fits {
         Ok(())
     } else {
@@ -442,9 +406,7 @@ fn check_reachable(address: &str) -> Result<Address, String> {
         address.parse::<SocketAddr>().is_ok()
     } else {
         !host.is_empty()
-            && host
-                .bytes()
-                .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+            && host.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
     };
     if !host_fits {
         return Err(shape());
@@ -454,10 +416,7 @@ fn check_reachable(address: &str) -> Result<Address, String> {
             "nothing can connect to port 0 of {address:?}; name the port that the node listens on"
         ));
     }
-    if address
-        .parse::<SocketAddr>()
-        .is_ok_and(|parsed| parsed.ip().is_unspecified())
-    {
+    if address.parse::<SocketAddr>().is_ok_and(|parsed| parsed.ip().is_unspecified()) {
         return Err(format!(
             "nothing can connect to the wildcard {address:?}; name an address that the other nodes reach this one by"
         ));
@@ -527,9 +486,7 @@ fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
     }
     let zone = said.zone.unwrap_or_else(|| "default".to_owned());
     check_name(&zone).map_err(|reason| fault(&["node", "zone"], reason))?;
-    let data_dir = said
-        .data_dir
-        .unwrap_or_else(|| Path::new("data").join(&name));
+    let data_dir = said.data_dir.unwrap_or_else(|| Path::new("data").join(&name));
     if data_dir.as_os_str().is_empty() {
         return Err(fault(&["node", "data_dir"], "the path is empty"));
     }
@@ -554,10 +511,8 @@ fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
 
 fn check_cluster(cluster: &ClusterConfig) -> Result<(), Fault> {
     if !cluster.partitions.is_power_of_two() || cluster.partitions > MAX_PARTITIONS {
-        let reason = format!(
-            "{} is not a power of two from 1 to {MAX_PARTITIONS}",
-            cluster.partitions
-        );
+        let reason =
+            format!("{} is not a power of two from 1 to {MAX_PARTITIONS}", cluster.partitions);
         return Err(fault(&["cluster", "partitions"], reason));
     }
     if !(1..=MAX_REPLICAS).contains(&cluster.replicas) {

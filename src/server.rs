@@ -55,11 +55,7 @@ fn of_transport(figures: &HttpFigures) -> Vec<Family> {
             "Messages that wait to be sent to other nodes",
             figures.queued_messages,
         ),
-        gauge(
-            "kinfold_peer_queue_bytes",
-            "How long those messages are",
-            figures.queued_bytes,
-        ),
+        gauge("kinfold_peer_queue_bytes", "How long those messages are", figures.queued_bytes),
     ]
 }
 
@@ -96,9 +92,7 @@ pub async fn run(
     reloads: watch::Receiver<Config>,
 ) -> anyhow::Result<()> {
     let serving = Serving::new(&config.serving).context("threads to serve on")?;
-    let running = serving
-        .handle()
-        .spawn(serve(config, listener, shutdown, reloads));
+    let running = serving.handle().spawn(serve(config, listener, shutdown, reloads));
     running.await.context("the node's threads")?
 }
 
@@ -120,15 +114,8 @@ async fn serve(
             () = supervisor::tell_waiting() => unreachable!("it tells and goes on"),
         };
         let config = reloads.borrow().clone();
-        let ends = serve_once(
-            &config,
-            &listener,
-            &mut admission,
-            &entry,
-            &clock,
-            &mut shutdown,
-            &reloads,
-        );
+        let ends =
+            serve_once(&config, &listener, &mut admission, &entry, &clock, &mut shutdown, &reloads);
         if ends.await? {
             return Ok(());
         }
@@ -140,10 +127,7 @@ fn open(api: Api, node: &Arc<Node>, guard: Guard) -> Arc<Api> {
     if let Some(secrets) = guard.secrets.clone() {
         tokio::spawn(signers::renew(Arc::downgrade(node), secrets));
     }
-    Arc::new(
-        api.with_dynamodb(kinfold_dynamodb::start(node))
-            .guarded(guard),
-    )
+    Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).guarded(guard))
 }
 
 /// Runs the node as it was admitted. Returns true when it was told to stop, and false when it has

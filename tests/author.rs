@@ -44,13 +44,7 @@ impl From<Output> for Ran {
 impl Ran {
     #[track_caller]
     fn code(self, code: i32) -> Self {
-        assert_eq!(
-            self.code,
-            Some(code),
-            "stdout: {}\nstderr: {}",
-            self.stdout,
-            self.stderr
-        );
+        assert_eq!(self.code, Some(code), "stdout: {}\nstderr: {}", self.stdout, self.stderr);
         self
     }
 
@@ -90,10 +84,7 @@ impl Author {
             .prefix("kinfold author ")
             .tempdir()
             .expect("a temporary folder");
-        let mut author = Author {
-            crate_dir: home.path().to_owned(),
-            home,
-        };
+        let mut author = Author { crate_dir: home.path().to_owned(), home };
         let new = [&["reconciler", "new"][..], arguments].concat();
         author.kinfold(&new).code(0).says("cargo test");
         author.crate_dir = author.home.path().join(arguments[0]);
@@ -166,8 +157,7 @@ impl Author {
     fn build(&self) -> bool {
         let ran = self.kinfold(&["reconciler", "build"]);
         if ran.stderr.contains("has no target wasm32") {
-            ran.code(1)
-                .complains("rustup target add wasm32-unknown-unknown");
+            ran.code(1).complains("rustup target add wasm32-unknown-unknown");
             skipped("there is no WebAssembly target");
             return false;
         }
@@ -210,49 +200,27 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
     let Some(author) = Author::new(&["wish-list"]) else {
         return;
     };
-    author
-        .run("cargo", &["test"])
-        .code(0)
-        .says("test tests::the_merge_is_lawful ... ok");
+    author.run("cargo", &["test"]).code(0).says("test tests::the_merge_is_lawful ... ok");
     if !author.build() {
         return;
     }
     let module = author.crate_dir.join("wish-list.wasm");
     let bytes = fs::read(&module).expect("the module");
-    assert!(
-        (bytes.len() as u64) < MAX_MODULE_BYTES,
-        "{} bytes",
-        bytes.len()
-    );
+    assert!((bytes.len() as u64) < MAX_MODULE_BYTES, "{} bytes", bytes.len());
     let private = author.home.path().to_str().expect("text");
     for path in [private, env!("CARGO_TARGET_TMPDIR")] {
-        let is_there = bytes
-            .windows(path.len())
-            .any(|part| part == path.as_bytes());
+        let is_there = bytes.windows(path.len()).any(|part| part == path.as_bytes());
         assert!(!is_there, "{path} is in the module");
     }
-    author
-        .kinfold(&["reconciler", "check", "wish-list.wasm"])
-        .code(0)
-        .says("no counterexample in");
+    author.kinfold(&["reconciler", "check", "wish-list.wasm"]).code(0).says("no counterexample in");
     author.push("wish-list.wasm").code(0).says("wish-list");
-    author
-        .insist(&["table", "set", "things", "--reconciler", "wish-list"])
-        .code(0);
+    author.insist(&["table", "set", "things", "--reconciler", "wish-list"]).code(0);
 
     // Two writers who have not seen each other.
-    author
-        .insist(&["put", "things", "one", r#"{"fig":["ann"]}"#])
-        .code(0);
+    author.insist(&["put", "things", "one", r#"{"fig":["ann"]}"#]).code(0);
     let elsewhere = cluster().nodes[1].endpoint();
-    let put = [
-        "put",
-        "things",
-        "one",
-        r#"{"nut":["bob"],"fig":["bob"]}"#,
-        "--endpoint",
-        &elsewhere,
-    ];
+    let put =
+        ["put", "things", "one", r#"{"nut":["bob"],"fig":["bob"]}"#, "--endpoint", &elsewhere];
     eventually("the other node knows the table", || {
         let ran = author.kinfold(&put);
         (ran.code == Some(0)).then_some(()).ok_or(ran.stderr)
@@ -263,26 +231,15 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
     }
 
     // An unlawful merge: whoever comes last wins, by the order of the siblings.
-    author.edit(
-        "self.0.entry(wish).or_default().extend(names);",
-        "self.0.insert(wish, names);",
-    );
-    author
-        .run("cargo", &["test", "lawful"])
-        .code(101)
-        .says("not order-free")
-        .says("KINFOLD_SEED=");
+    author.edit("self.0.entry(wish).or_default().extend(names);", "self.0.insert(wish, names);");
+    author.run("cargo", &["test", "lawful"]).code(101).says("not order-free").says("KINFOLD_SEED=");
     assert!(author.build(), "it builds all the same");
     author
         .kinfold(&["reconciler", "check", "wish-list.wasm"])
         .code(1)
         .says("not order-free")
         .complains("not lawful");
-    author
-        .push("wish-list.wasm")
-        .code(1)
-        .says("fold(a, b)")
-        .complains("not lawful");
+    author.push("wish-list.wasm").code(1).says("fold(a, b)").complains("not lawful");
     // The table goes on with what it had.
     reads(&author, "things", 0, folded, 2);
 
@@ -303,31 +260,16 @@ fn a_data_type_takes_operations() {
     let Some(author) = Author::new(&["tally", "--data-type"]) else {
         return;
     };
-    author
-        .run("cargo", &["test"])
-        .code(0)
-        .says("test tests::the_data_type_is_lawful ... ok");
+    author.run("cargo", &["test"]).code(0).says("test tests::the_data_type_is_lawful ... ok");
     if !author.build() {
         return;
     }
-    author
-        .kinfold(&["reconciler", "check", "tally.wasm"])
-        .code(0)
-        .says("data type");
+    author.kinfold(&["reconciler", "check", "tally.wasm"]).code(0).says("data type");
     author.push("tally.wasm").code(0);
-    author
-        .insist(&["table", "set", "polls", "--reconciler", "tally"])
-        .code(0);
+    author.insist(&["table", "set", "polls", "--reconciler", "tally"]).code(0);
     for node in 0..2 {
         let endpoint = cluster().nodes[node].endpoint();
-        let vote = [
-            "op",
-            "polls",
-            "one",
-            r#"{"vote":"fig"}"#,
-            "--endpoint",
-            &endpoint,
-        ];
+        let vote = ["op", "polls", "one", r#"{"vote":"fig"}"#, "--endpoint", &endpoint];
         eventually("the node has the module", || {
             let ran = author.kinfold(&vote);
             (ran.code == Some(0)).then_some(()).ok_or(ran.stderr)
@@ -342,11 +284,7 @@ fn a_data_type_takes_operations() {
 
     // Counting in one place counts what both have seen twice.
     author.edit("*larger = count.max(*larger);", "*larger += count;");
-    author
-        .run("cargo", &["test", "lawful"])
-        .code(101)
-        .says("not ")
-        .says("KINFOLD_SEED=");
+    author.run("cargo", &["test", "lawful"]).code(101).says("not ").says("KINFOLD_SEED=");
 }
 
 #[test]
@@ -354,26 +292,15 @@ fn a_data_type_for_strict_tables_refuses_what_its_rules_forbid() {
     let Some(author) = Author::new(&["till", "--strict"]) else {
         return;
     };
-    author
-        .run("cargo", &["test"])
-        .code(0)
-        .says("test tests::the_data_type_is_lawful ... ok");
+    author.run("cargo", &["test"]).code(0).says("test tests::the_data_type_is_lawful ... ok");
     if !author.build() {
         return;
     }
-    author
-        .kinfold(&["reconciler", "check", "till.wasm"])
-        .code(0)
-        .says("data type");
+    author.kinfold(&["reconciler", "check", "till.wasm"]).code(0).says("data type");
     author.push("till.wasm").code(0);
-    author
-        .kinfold(&["table", "set", "tills", "--reconciler", "till"])
-        .code(1)
-        .complains("strict");
+    author.kinfold(&["table", "set", "tills", "--reconciler", "till"]).code(1).complains("strict");
     let set = ["table", "set", "tills", "--consistency", "strict"];
-    author
-        .insist(&[&set[..], &["--reconciler", "till"]].concat())
-        .code(0);
+    author.insist(&[&set[..], &["--reconciler", "till"]].concat()).code(0);
     let operate = |operation: &str| author.insist(&["op", "tills", "one", operation]);
     assert_eq!(operate(r#"{"deposit":10}"#).code(0).stdout.trim(), "10");
     assert_eq!(operate(r#"{"withdraw":7}"#).code(0).stdout.trim(), "3");
@@ -386,18 +313,9 @@ fn a_data_type_for_strict_tables_refuses_what_its_rules_forbid() {
 #[test]
 fn mistakes_are_told_in_a_line_that_says_what_to_do() {
     let home = tempfile::tempdir().expect("a temporary folder");
-    let author = Author {
-        crate_dir: home.path().to_owned(),
-        home,
-    };
-    author
-        .kinfold(&["reconciler", "new", "Wish_List"])
-        .code(2)
-        .complains("try \"wish-list\"");
-    author
-        .kinfold(&["reconciler", "build"])
-        .code(1)
-        .complains("has no Cargo.toml");
+    let author = Author { crate_dir: home.path().to_owned(), home };
+    author.kinfold(&["reconciler", "new", "Wish_List"]).code(2).complains("try \"wish-list\"");
+    author.kinfold(&["reconciler", "build"]).code(1).complains("has no Cargo.toml");
     author
         .kinfold(&["reconciler", "new", "wish-list", "--json"])
         .code(0)
@@ -409,10 +327,7 @@ fn mistakes_are_told_in_a_line_that_says_what_to_do() {
 
     let mut command = author.command(KINFOLD, &["reconciler", "build", "wish-list"]);
     let empty = author.home.path().join("nothing here");
-    let ran = command
-        .env("KINFOLD_WASM_TOOLCHAIN", &empty)
-        .output()
-        .expect("it runs");
+    let ran = command.env("KINFOLD_WASM_TOOLCHAIN", &empty).output().expect("it runs");
     let ran = Ran::from(ran);
     if ran.code == Some(0) {
         skipped("the error for a missing WebAssembly target: this Rust has the target");
@@ -435,10 +350,7 @@ fn mistakes_are_told_in_a_line_that_says_what_to_do() {
 #[test]
 fn the_crates_own_flags_count() {
     let home = tempfile::tempdir().expect("a temporary folder");
-    let author = Author {
-        crate_dir: home.path().to_owned(),
-        home,
-    };
+    let author = Author { crate_dir: home.path().to_owned(), home };
     let write = |path: &str, text: &str| {
         let path = author.crate_dir.join(path);
         fs::create_dir_all(path.parent().expect("a folder")).expect("it is made");
@@ -447,10 +359,7 @@ fn the_crates_own_flags_count() {
     let manifest = "[package]\nname = \"flags\"\nversion = \"0.1.0\"\nedition = \"2024\"\n\n\
         [lib]\ncrate-type = [\"cdylib\"]\n\n[workspace]\n";
     write("Cargo.toml", manifest);
-    write(
-        "src/lib.rs",
-        "#[cfg(not(mine))]\ncompile_error!(\"the flag is gone\");\n",
-    );
+    write("src/lib.rs", "#[cfg(not(mine))]\ncompile_error!(\"the flag is gone\");\n");
     let config = "[target.wasm32-unknown-unknown]\nrustflags = [\"--cfg\", \"mine\"]\n";
     for (config, variable) in [(config, None), ("", Some("--cfg mine"))] {
         write(".cargo/config.toml", config);

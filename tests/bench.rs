@@ -91,15 +91,11 @@ fn loaded(cluster: &Cluster, words: &str) -> Value {
 }
 
 fn number(value: &Value) -> u64 {
-    value
-        .as_u64()
-        .unwrap_or_else(|| panic!("{value} is no count"))
+    value.as_u64().unwrap_or_else(|| panic!("{value} is no count"))
 }
 
 fn count(report: &Value, operation: &str, outcome: &str) -> u64 {
-    report["operations"][operation]["outcomes"][outcome]["count"]
-        .as_u64()
-        .unwrap_or(0)
+    report["operations"][operation]["outcomes"][outcome]["count"].as_u64().unwrap_or(0)
 }
 
 /// Every operation is in one place, and there is nothing else.
@@ -121,11 +117,7 @@ fn adds_up(report: &Value) {
     }
     let total = &report["total"];
     assert_eq!(steps, number(&total["count"]));
-    assert_eq!(
-        steps,
-        number(&total["answered"]) + number(&total["failed"]),
-        "{total}"
-    );
+    assert_eq!(steps, number(&total["answered"]) + number(&total["failed"]), "{total}");
     let timeline = report["timeline"].as_array().expect("a timeline");
     let each = |second: &Value| number(&second["answered"]) + number(&second["failed"]);
     let seen: u64 = timeline.iter().map(each).sum();
@@ -149,18 +141,13 @@ fn items_are_loaded_once() {
     assert_eq!(number(&again["loaded"]["written"]), 0);
     assert_eq!(number(&again["loaded"]["there_already"]), 150);
     for key in 0..150 {
-        let read = cluster
-            .at(key % 3)
-            .get(&item("loaded", format!("bench-{key}")));
+        let read = cluster.at(key % 3).get(&item("loaded", format!("bench-{key}")));
         assert_eq!((read.status.as_u16(), read.body.len()), (200, 300), "{key}");
     }
     cluster.at(0).get(&item("loaded", "bench-150")).is(404);
 
     // More keys, and another length: what is there is written over, not beside.
-    let more = loaded(
-        &cluster,
-        "--table loaded --keys 200 --value-bytes 40 --connections 4",
-    );
+    let more = loaded(&cluster, "--table loaded --keys 200 --value-bytes 40 --connections 4");
     assert_eq!(number(&more["loaded"]["written"]), 200);
     for key in [0, 149, 150, 199] {
         let read = cluster.at(1).get(&item("loaded", format!("bench-{key}")));
@@ -182,10 +169,7 @@ fn what_was_counted_was_done() {
     assert!(count(&report, "read_for_context", "ok") <= 20, "{report}");
     assert_eq!(number(&report["total"]["failed"]), 0);
     for key in 0..20 {
-        cluster
-            .at(0)
-            .get(&item("mixed", format!("bench-{key}")))
-            .is(200);
+        cluster.at(0).get(&item("mixed", format!("bench-{key}"))).is(200);
     }
 
     // Every insert is there under its own name, and no more than were counted.
@@ -212,10 +196,7 @@ fn what_was_counted_was_done() {
     );
     assert!(count(&report, "read", "ok") > 0, "{report}");
     assert_eq!(report["config"]["query"], "?r=1");
-    cluster
-        .at(2)
-        .get("/v1/tables/sorted/items/bench-0/019")
-        .is(200);
+    cluster.at(2).get("/v1/tables/sorted/items/bench-0/019").is(200);
 }
 
 #[test]
@@ -245,11 +226,7 @@ fn an_open_loop_accounts_for_all_that_was_due() {
 fn blind_writes_make_siblings_and_others_resolve_them() {
     let cluster = cluster();
     let words = "--keys 5 --connections 1 --seconds 1 --workload rmw";
-    let report = measured(
-        &cluster,
-        &format!("--table torn {words} --conflicts 0.5"),
-        60,
-    );
+    let report = measured(&cluster, &format!("--table torn {words} --conflicts 0.5"), 60);
     let met = count(&report, "read_modify_write", "siblings");
     assert!(met > 0, "{report}");
     let report = measured(&cluster, &format!("--table whole {words}"), 60);
@@ -268,12 +245,7 @@ fn told_to_stop_it_prints_what_there_is() {
     let cluster = cluster();
     loaded(&cluster, "--table stopped --keys 1");
     let path = item("stopped", "bench-0");
-    let before = cluster
-        .at(0)
-        .get(&path)
-        .is(200)
-        .header("etag")
-        .map(str::to_owned);
+    let before = cluster.at(0).get(&path).is(200).header("etag").map(str::to_owned);
     let mut child = command(
         &servers(&cluster),
         "--table stopped --keys 1 --connections 1 --seconds 3600 --workload rmw --json",
@@ -292,11 +264,7 @@ fn told_to_stop_it_prints_what_there_is() {
     adds_up(&report);
     assert_eq!(report["ended_early"], true);
     assert!(number(&report["total"]["count"]) > 0);
-    assert!(
-        report["seconds"]
-            .as_f64()
-            .is_some_and(|seconds| seconds < 3_000.0)
-    );
+    assert!(report["seconds"].as_f64().is_some_and(|seconds| seconds < 3_000.0));
 }
 
 #[test]
@@ -318,11 +286,7 @@ fn the_report_and_the_picture_are_for_people() {
         assert!(output.status.success(), "{output:?}");
         assert!(said.is_empty(), "nobody watches: {output:?}");
         let text = String::from_utf8(output.stdout).expect("text");
-        if text.contains("\n read ") && text.contains("\n update ") {
-            Ok(text)
-        } else {
-            Err(text)
-        }
+        if text.contains("\n read ") && text.contains("\n update ") { Ok(text) } else { Err(text) }
     });
     for said in [
         "workload a: half reads, half updates",
@@ -336,18 +300,10 @@ fn the_report_and_the_picture_are_for_people() {
     }
     let picture = std::fs::read_to_string(&file).expect("a picture");
     assert!(picture.starts_with("<svg ") && picture.ends_with("</svg>\n"));
-    for part in [
-        "prefers-color-scheme: dark",
-        ">update<",
-        "99 %",
-        "Operations a second",
-    ] {
+    for part in ["prefers-color-scheme: dark", ">update<", "99 %", "Operations a second"] {
         assert!(picture.contains(part), "{part:?} is not in\n{picture}");
     }
-    assert!(
-        !picture.contains("NaN") && !picture.contains("inf"),
-        "{picture}"
-    );
+    assert!(!picture.contains("NaN") && !picture.contains("inf"), "{picture}");
 }
 
 #[test]
@@ -362,28 +318,13 @@ fn mistakes_are_told_before_anything_is_measured() {
         (&one_down, "--table empty", 5, "nothing answers"),
         (&server, "--table counters", 2, "takes operations only"),
         (&server, "--table small", 3, "without --no-load first"),
-        (
-            &server,
-            "--table small --value-bytes 2000",
-            2,
-            "--max-value-bytes 2000",
-        ),
+        (&server, "--table small --value-bytes 2000", 2, "--max-value-bytes 2000"),
         (&server, "--table empty --load-only", 2, "--plot"),
         (&server, "--table small --pids 4294967295", 2, "pgrep"),
-        (
-            &server,
-            "--table small --plot /nowhere/plot.svg",
-            1,
-            "/nowhere/plot.svg",
-        ),
+        (&server, "--table small --plot /nowhere/plot.svg", 1, "/nowhere/plot.svg"),
         (&server, "--table small --rate 0", 2, "above 0"),
         (&server, "--table small --conflicts 2", 2, "from 0 to 1"),
-        (
-            &server,
-            "--table small --load-only --no-load",
-            2,
-            "cannot be used with",
-        ),
+        (&server, "--table small --load-only --no-load", 2, "cannot be used with"),
         (&server, "--table small --arrivals even", 2, "--rate"),
         (&server, "--table small --keys 0", 2, "--keys"),
         (&server, "--keys 1", 2, "--table"),

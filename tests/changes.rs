@@ -90,25 +90,12 @@ fn what_cannot_be_followed_is_told_in_words() {
     let told = http.get("/v1/tables/raw/changes").is(409).document();
     assert_eq!(told["code"], "no_changes_kept");
     let advice = told["detail"].as_str().expect("a detail");
-    assert!(
-        advice.contains("kinfold table set raw --changes 7d"),
-        "{advice}"
-    );
+    assert!(advice.contains("kinfold table set raw --changes 7d"), "{advice}");
     http.get("/v1/tables/none/changes").is(404);
     let (_, cursor) = ask(&cluster, 0, CARTS, "");
     let other = format!("/v1/tables/sessions/changes?cursor={cursor}");
-    assert_eq!(
-        http.get(&other).is(400).document()["code"],
-        "invalid_cursor"
-    );
-    for wrong in [
-        "cursor=x",
-        "limit=1001",
-        "limit=-1",
-        "wait=30",
-        "wait=2m",
-        "since=1",
-    ] {
+    assert_eq!(http.get(&other).is(400).document()["code"], "invalid_cursor");
+    for wrong in ["cursor=x", "limit=1001", "limit=-1", "wait=30", "wait=2m", "since=1"] {
         http.get(&format!("{CARTS}?{wrong}")).is(400);
     }
     let empty = http.get(&format!("{CARTS}?cursor=start&limit=0")).is(200);
@@ -137,9 +124,7 @@ fn what_cannot_be_followed_is_told_in_words() {
     http.get(CARTS).is(409);
     http.put(&item("carts", "unnoticed"), "{}").is(204);
     http.send(setting(json!({"changes": "2h"}))).is(200);
-    until("they are kept again", || {
-        http.get(CARTS).status.as_u16() == 200
-    });
+    until("they are kept again", || http.get(CARTS).status.as_u16() == 200);
     // Another owner may be asked, which notes the break a moment later.
     let late = eventually("the cursor means nothing any more", || {
         let reply = http.get(&format!("{CARTS}?cursor={cursor}"));
@@ -254,10 +239,7 @@ fn a_stream_says_where_it_is() {
         scope.spawn(move || {
             begun.recv().expect("it begins");
             for number in 0..3 {
-                cluster
-                    .at(1)
-                    .put(&item("carts", format!("{number}")), "{}")
-                    .is(204);
+                cluster.at(1).put(&item("carts", format!("{number}")), "{}").is(204);
             }
         });
         runtime().block_on(async {

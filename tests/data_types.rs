@@ -70,15 +70,9 @@ fn a_set_keeps_what_is_added_and_not_what_is_removed() {
                 (round % 3, json!({"remove": {"a": null, "b": []}})),
             ],
         );
-        assert_eq!(
-            everywhere(&cluster, &path),
-            json!([1, "fig"]),
-            "round {round}"
-        );
+        assert_eq!(everywhere(&cluster, &path), json!([1, "fig"]), "round {round}");
         // Another spelling of an element is the same element.
-        let reply = cluster
-            .at(round % 3)
-            .post(&format!("{path}/operations"), r#"{"remove":1.0}"#);
+        let reply = cluster.at(round % 3).post(&format!("{path}/operations"), r#"{"remove":1.0}"#);
         assert_eq!(reply.is(200).document(), json!(["fig"]));
     }
 }
@@ -94,9 +88,7 @@ fn additions_at_all_nodes_are_all_there() {
             scope.spawn(move || {
                 for round in 0..EACH {
                     let own = node * EACH + round;
-                    let seen = cluster
-                        .at(node)
-                        .operate(path, json!({"add_all": [own, "all"]}));
+                    let seen = cluster.at(node).operate(path, json!({"add_all": [own, "all"]}));
                     assert!(
                         seen.as_array().expect("an array").contains(&json!(own)),
                         "an operation sees itself"
@@ -115,10 +107,9 @@ fn fields_are_written_apart_and_an_unset_holds() {
     let cluster = cluster();
     for round in 0..6 {
         let path = item("people", format!("ada-{round}"));
-        cluster.at(round % 3).operate(
-            &path,
-            json!({"set": {"name": "Ada", "age": 36, "draft": true}}),
-        );
+        cluster
+            .at(round % 3)
+            .operate(&path, json!({"set": {"name": "Ada", "age": 36, "draft": true}}));
         at_once(
             &cluster,
             &path,
@@ -143,11 +134,7 @@ fn a_guest_in_c_folds() {
     let module =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt/test/c-bitmap.wasm");
     let module = fs::read(module).expect("a prebuilt module");
-    let told = cluster
-        .at(0)
-        .put("/v1/reconcilers/bitmap", module.clone())
-        .is(201)
-        .document();
+    let told = cluster.at(0).put("/v1/reconcilers/bitmap", module.clone()).is(201).document();
     assert_eq!(told["laws"]["verdict"], "no counterexample", "{told}");
     assert_eq!(told["size_bytes"], module.len());
     let definition = json!({"reconciler": "bitmap"}).to_string();

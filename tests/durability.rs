@@ -77,9 +77,7 @@ fn write_under(targets: &[(Http, usize)], mut disturb: impl FnMut(usize)) -> Ack
             disturb(kill);
         }
         stop.store(true, Ordering::Relaxed);
-        let finished = writers
-            .into_iter()
-            .map(|writer| writer.join().expect("a writer"));
+        let finished = writers.into_iter().map(|writer| writer.join().expect("a writer"));
         finished.flatten().collect()
     })
 }
@@ -102,11 +100,7 @@ fn check(http: &Http, query: &str, acknowledged: &[(String, String)]) {
         let mut dots: Vec<&str> = siblings.iter().map(|sibling| &*sibling.dot).collect();
         dots.sort_unstable();
         dots.dedup();
-        assert_eq!(
-            dots.len(),
-            siblings.len(),
-            "a dot names two writes to {path}"
-        );
+        assert_eq!(dots.len(), siblings.len(), "a dot names two writes to {path}");
         blind += usize::from(expected.len() > 1);
     }
     assert_eq!(blind, BLIND_ITEMS, "the blind writers wrote");
@@ -130,9 +124,8 @@ fn a_lone_node_keeps_what_it_acknowledged() {
 #[test]
 fn three_nodes_keep_what_any_of_them_acknowledged() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
-    let targets: Vec<(Http, usize)> = [(0, 1), (1, 2), (2, 1), (0, 2)]
-        .map(|(node, w)| (cluster.at(node).clone(), w))
-        .into();
+    let targets: Vec<(Http, usize)> =
+        [(0, 1), (1, 2), (2, 1), (0, 2)].map(|(node, w)| (cluster.at(node).clone(), w)).into();
     let acknowledged = write_under(&targets, |kill| {
         let node = kill % 3;
         cluster.nodes[node].kill9();

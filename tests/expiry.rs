@@ -68,9 +68,7 @@ fn an_item_ends_everywhere_and_what_follows_is_new() {
     assert!(gone.context().is_some(), "it covers what has ended");
     // Each by its own clock, which differ by milliseconds.
     let is_gone = |path: &str| (0..3).all(|node| cluster.at(node).get(path).status == 404);
-    until("it has ended everywhere", || {
-        is_gone(&format!("{raw}?siblings=true"))
-    });
+    until("it has ended everywhere", || is_gone(&format!("{raw}?siblings=true")));
     until("no list has any", || {
         let listed = cluster.at(0).get("/v1/tables/raw/items").is(200);
         listed.document()["items"] == json!([])
@@ -81,10 +79,7 @@ fn an_item_ends_everywhere_and_what_follows_is_new() {
 
     // An operation starts anew, too.
     let counter = item("counters", "a");
-    cluster
-        .at(0)
-        .post(&format!("{counter}/operations?expires=1s"), "{\"add\":5}")
-        .is(200);
+    cluster.at(0).post(&format!("{counter}/operations?expires=1s"), "{\"add\":5}").is(200);
     until("the counter has ended", || is_gone(&counter));
     let counted = cluster.at(2).operate(&counter, json!({"add": 1}));
     assert_eq!(counted, json!(1));
@@ -111,9 +106,7 @@ fn what_has_ended_is_removed_and_stays_away() {
             let line = metrics
                 .lines()
                 .find_map(|line| line.strip_prefix("kinfold_expired_items_removed_total "));
-            line.expect("it is told")
-                .parse::<usize>()
-                .expect("a number")
+            line.expect("it is told").parse::<usize>().expect("a number")
         };
         count(0) + count(1)
     };
@@ -130,23 +123,9 @@ fn what_has_ended_is_removed_and_stays_away() {
 fn ends_that_cannot_be_meant_are_refused() {
     let cluster = Cluster::start(1, Plan::with(TABLES));
     let raw = item("raw", "a");
-    for wrong in [
-        "30",
-        "1797724800000",
-        "2020-01-01T00:00:00Z",
-        "5M",
-        "tomorrow",
-        "",
-    ] {
-        let refused = cluster
-            .at(0)
-            .put(&format!("{raw}?expires={wrong}"), "v")
-            .is(400);
-        assert!(
-            refused.text().contains("30d"),
-            "{wrong}: {}",
-            refused.text()
-        );
+    for wrong in ["30", "1797724800000", "2020-01-01T00:00:00Z", "5M", "tomorrow", ""] {
+        let refused = cluster.at(0).put(&format!("{raw}?expires={wrong}"), "v").is(400);
+        assert!(refused.text().contains("30d"), "{wrong}: {}", refused.text());
     }
     cluster.at(0).get(&format!("{raw}?r=1")).is(404);
     let delete = kinfold_client::Request::delete(format!("{raw}?expires=1d"));

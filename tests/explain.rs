@@ -59,18 +59,11 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
 fn agrees_with_a_plain_read(node: &Node, item: &str, explained: &Value) {
     let plain = node.http().get(&format!("{item}?{PATIENT}"));
     assert_eq!(explained["status"], plain.status.as_u16(), "{explained}");
-    assert_eq!(
-        explained["context"].as_str(),
-        plain.context(),
-        "{explained}"
-    );
+    assert_eq!(explained["context"].as_str(), plain.context(), "{explained}");
     let story = explained["story"].as_str().expect("a story");
     assert!(story.ends_with('.'), "{story}");
     if plain.status.as_u16() == 200 {
-        assert_eq!(
-            explained["content_type"].as_str(),
-            plain.header("content-type")
-        );
+        assert_eq!(explained["content_type"].as_str(), plain.header("content-type"));
     }
 }
 
@@ -85,14 +78,8 @@ fn a_value_without_a_conflict() {
     let told = explain(node, &name, "&r=all");
     assert_eq!(told["outcome"], "value", "{told}");
     assert_eq!(told["status"], 200);
-    assert_eq!(
-        (&told["value"], &told["value_base64"]),
-        (&json!("aGVsbG8="), &json!(true))
-    );
-    assert_eq!(
-        (&told["fuel"], &told["reconciler"]),
-        (&Value::Null, &Value::Null)
-    );
+    assert_eq!((&told["value"], &told["value_base64"]), (&json!("aGVsbG8="), &json!(true)));
+    assert_eq!((&told["fuel"], &told["reconciler"]), (&Value::Null, &Value::Null));
     let siblings = list(&told, "siblings");
     assert_eq!(siblings.len(), 1);
     assert_eq!(siblings[0]["size_bytes"], 5);
@@ -135,21 +122,12 @@ fn siblings_that_a_module_folds() {
         assert_eq!(plain.header("kinfold-reconciler"), Some(&*reconciler));
         let siblings = list(&told, "siblings");
         assert_eq!(siblings.len(), 3);
-        let mut writers: Vec<&str> = siblings
-            .iter()
-            .map(|sibling| sibling["node"].as_str().expect("a name"))
-            .collect();
+        let mut writers: Vec<&str> =
+            siblings.iter().map(|sibling| sibling["node"].as_str().expect("a name")).collect();
         writers.sort_unstable();
-        assert_eq!(
-            writers,
-            ["a", "b", "c"],
-            "each node coordinated its own write"
-        );
+        assert_eq!(writers, ["a", "b", "c"], "each node coordinated its own write");
         let story = told["story"].as_str().expect("a story");
-        assert!(
-            story.contains("3 siblings") && story.contains("cart-union"),
-            "{story}"
-        );
+        assert!(story.contains("3 siblings") && story.contains("cart-union"), "{story}");
         agrees_with_a_plain_read(node, &name, &told);
     }
     // Fuel is deterministic, wherever the fold ran.
@@ -165,11 +143,7 @@ fn siblings_that_nobody_folds_and_tombstones() {
     node.http().put(&name, "one").is(204);
     node.http().delete(&name).is(204);
     let told = explain(node, &name, "");
-    assert_eq!(
-        (&told["outcome"], &told["status"]),
-        (&json!("deleted"), &json!(404)),
-        "{told}"
-    );
+    assert_eq!((&told["outcome"], &told["status"]), (&json!("deleted"), &json!(404)), "{told}");
     assert_eq!(told["code"], "not_found");
     let siblings = list(&told, "siblings");
     assert_eq!((siblings.len(), &siblings[0]["deleted"]), (1, &json!(true)));
@@ -179,19 +153,10 @@ fn siblings_that_nobody_folds_and_tombstones() {
     // A blind write beside the tombstone.
     node.http().put(&name, "two").is(204);
     let told = explain(node, &name, "");
-    assert_eq!(
-        (&told["outcome"], &told["status"]),
-        (&json!("siblings"), &json!(300)),
-        "{told}"
-    );
-    let deleted = list(&told, "siblings")
-        .iter()
-        .filter(|one| one["deleted"] == true);
+    assert_eq!((&told["outcome"], &told["status"]), (&json!("siblings"), &json!(300)), "{told}");
+    let deleted = list(&told, "siblings").iter().filter(|one| one["deleted"] == true);
     assert_eq!((deleted.count(), list(&told, "siblings").len()), (1, 2));
-    assert_eq!(
-        (&told["value"], &told["reason"]),
-        (&Value::Null, &Value::Null)
-    );
+    assert_eq!((&told["value"], &told["reason"]), (&Value::Null, &Value::Null));
     agrees_with_a_plain_read(node, &name, &told);
 }
 
@@ -201,11 +166,7 @@ fn what_was_never_there() {
     let node = &cluster.nodes[2];
     let name = item("baskets", "never");
     let told = explain(node, &name, "&r=all");
-    assert_eq!(
-        (&told["outcome"], &told["status"]),
-        (&json!("absent"), &json!(404)),
-        "{told}"
-    );
+    assert_eq!((&told["outcome"], &told["status"]), (&json!("absent"), &json!(404)), "{told}");
     assert_eq!(list(&told, "siblings").len(), 0);
     for replica in list(&told, "replicas") {
         assert_eq!(replica["saw"], "nothing");
@@ -220,11 +181,7 @@ fn a_data_type_that_renders() {
     let name = item("counters", "visits");
     cluster.at(0).operate(&name, json!({"add": 5}));
     let told = explain(&cluster.nodes[1], &name, "");
-    assert_eq!(
-        (&told["outcome"], &told["value"]),
-        (&json!("rendered"), &json!(5)),
-        "{told}"
-    );
+    assert_eq!((&told["outcome"], &told["value"]), (&json!("rendered"), &json!(5)), "{told}");
     assert!(told["fuel"].as_u64() > Some(0));
     agrees_with_a_plain_read(&cluster.nodes[1], &name, &told);
 }
@@ -233,10 +190,7 @@ fn a_data_type_that_renders() {
 fn a_fold_that_fails_says_why_and_what_it_cost() {
     let cluster = cluster();
     let uploaded = "/v1/reconcilers/misbehave?accept=unlawful";
-    cluster
-        .at(0)
-        .put(uploaded, wasm("test/misbehave.wasm"))
-        .is(201);
+    cluster.at(0).put(uploaded, wasm("test/misbehave.wasm")).is(201);
     let definition = json!({"reconciler": "misbehave"}).to_string();
     cluster.at(0).put("/v1/tables/wild", definition).is(201);
     for (request, outcome, limit, why) in [
@@ -254,11 +208,7 @@ fn a_fold_that_fails_says_why_and_what_it_cost() {
         }
         let told = explain(node, &name, &format!("&{PATIENT}"));
         assert_eq!(told["outcome"], outcome, "{told}");
-        assert_eq!(
-            (&told["status"], &told["limit"]),
-            (&json!(300), &limit),
-            "{told}"
-        );
+        assert_eq!((&told["status"], &told["limit"]), (&json!(300), &limit), "{told}");
         let reason = told["reason"].as_str().expect("a reason");
         assert!(reason.contains(why), "{reason}");
         assert_eq!(told["reconciler"]["name"], "misbehave");
@@ -282,9 +232,7 @@ fn a_module_that_is_missing() {
     let bytes = wasm("test/misbehave.wasm");
     let file = Digest::of(&bytes).to_string().replace("sha256:", "");
     let file = node.data_dir().join("modules").join(format!("{file}.wasm"));
-    node.http()
-        .put("/v1/reconcilers/gone?accept=unlawful", bytes)
-        .is(201);
+    node.http().put("/v1/reconcilers/gone?accept=unlawful", bytes).is(201);
     let definition = json!({"reconciler": "gone", "n": 1}).to_string();
     node.http().put("/v1/tables/bereft", definition).is(201);
     let name = item("bereft", "k");
@@ -296,18 +244,9 @@ fn a_module_that_is_missing() {
     node.start();
     node.wait_ready();
     let told = explain(node, &name, "");
-    assert_eq!(
-        (&told["outcome"], &told["status"]),
-        (&json!("missing"), &json!(300)),
-        "{told}"
-    );
+    assert_eq!((&told["outcome"], &told["status"]), (&json!("missing"), &json!(300)), "{told}");
     assert_eq!(told["fuel"], 0);
-    assert!(
-        told["reason"]
-            .as_str()
-            .is_some_and(|why| why.contains("not arrived")),
-        "{told}"
-    );
+    assert!(told["reason"].as_str().is_some_and(|why| why.contains("not arrived")), "{told}");
 }
 
 #[test]
@@ -319,17 +258,9 @@ fn replicas_that_cannot_be_asked() {
     cluster.nodes[1].kill9();
     cluster.nodes[2].kill9();
     let told = explain(node, &name, "&r=1");
-    assert_eq!(
-        (&told["status"], &told["outcome"]),
-        (&json!(200), &json!("value")),
-        "{told}"
-    );
+    assert_eq!((&told["status"], &told["outcome"]), (&json!(200), &json!("value")), "{told}");
     let told = explain(node, &name, "&r=all&quorum=strict&timeout_ms=10000");
-    assert_eq!(
-        (&told["status"], &told["outcome"]),
-        (&json!(503), &json!("refused")),
-        "{told}"
-    );
+    assert_eq!((&told["status"], &told["outcome"]), (&json!(503), &json!("refused")), "{told}");
     assert_eq!(told["code"], "quorum_unmet");
     assert!(told["detail"].is_string());
     let answered: Vec<&Value> = list(&told, "replicas")
@@ -357,11 +288,7 @@ fn wrong_questions_are_refused() {
     write.refused(400, "bad_request");
     // What is explained is not a representation that could be unchanged.
     cluster.at(0).put(&name, "x").is(204);
-    let request = with(
-        Request::get(format!("{name}?explain=true")),
-        "if-none-match",
-        "*",
-    );
+    let request = with(Request::get(format!("{name}?explain=true")), "if-none-match", "*");
     cluster.at(0).send(request).is(200);
 }
 
@@ -388,24 +315,15 @@ fn the_command_tells_the_story() {
             .output()
             .expect("it runs");
         let text = |bytes| String::from_utf8(bytes).expect("text");
-        (
-            output.status.code(),
-            text(output.stdout),
-            text(output.stderr),
-        )
+        (output.status.code(), text(output.stdout), text(output.stderr))
     };
     let (code, out, err) = run(&["get", "baskets", "told", "--explain", "--r", "all"]);
     assert_eq!(code, Some(0), "{err}");
     let first = out.lines().next().expect("a line");
     assert!(first.contains("folded 2 siblings"), "{first}");
-    for text in [
-        "held by",
-        "a b c",
-        "primary",
-        "fuel",
-        "cart-union@sha256:",
-        r#"{"apple":1,"pear":2}"#,
-    ] {
+    for text in
+        ["held by", "a b c", "primary", "fuel", "cart-union@sha256:", r#"{"apple":1,"pear":2}"#]
+    {
         assert!(out.contains(text), "{text} is not in\n{out}");
     }
     let (code, out, err) = run(&["get", "baskets", "told", "--explain", "--json"]);
@@ -422,27 +340,20 @@ fn the_command_tells_the_story() {
 
 #[test]
 fn a_replica_that_lags_is_seen() {
-    let cluster = Cluster::start(
-        3,
-        Plan::with("exchange_interval = \"1h\"\n\n[tables.raw]\n"),
-    );
+    let cluster = Cluster::start(3, Plan::with("exchange_interval = \"1h\"\n\n[tables.raw]\n"));
     let name = item("raw", "lag");
     let (a, c) = (&cluster.nodes[0], &cluster.nodes[2]);
     a.http().put(&name, "one").is(204);
     eventually("all have it", || {
         let told = explain(a, &name, "&r=all");
-        let whole = list(&told, "replicas")
-            .iter()
-            .all(|one| one["saw"] == "state");
+        let whole = list(&told, "replicas").iter().all(|one| one["saw"] == "state");
         whole.then_some(()).ok_or_else(|| told.to_string())
     });
     c.pause();
     let token = a.http().get(&name).is(200).token();
     a.http().put_with(&name, "two", &token).is(204);
     let told = explain(a, &name, "&r=2");
-    let silent = list(&told, "replicas")
-        .iter()
-        .find(|one| one["node"] == "c");
+    let silent = list(&told, "replicas").iter().find(|one| one["node"] == "c");
     assert!(silent.is_none_or(|one| one["answered"] == false), "{told}");
     c.resume();
 }

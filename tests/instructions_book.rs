@@ -9,10 +9,7 @@ use std::collections::BTreeMap;
 use guard::{Book, Circumstances, Entry, Verdict};
 
 fn entry(instructions: u64, spread_percent: f64) -> Entry {
-    Entry {
-        instructions,
-        spread_percent,
-    }
+    Entry { instructions, spread_percent }
 }
 
 fn book(scenes: &[(&str, Entry)]) -> Book {
@@ -28,23 +25,15 @@ fn book(scenes: &[(&str, Entry)]) -> Book {
 }
 
 fn verdicts(book: &Book, counts: &[(&str, u64)]) -> Vec<(String, Verdict)> {
-    let counts: BTreeMap<String, Entry> = counts
-        .iter()
-        .map(|(name, count)| ((*name).to_owned(), entry(*count, 0.0)))
-        .collect();
+    let counts: BTreeMap<String, Entry> =
+        counts.iter().map(|(name, count)| ((*name).to_owned(), entry(*count, 0.0))).collect();
     let lines = book.judge(&counts);
-    lines
-        .into_iter()
-        .map(|line| (line.name, line.verdict))
-        .collect()
+    lines.into_iter().map(|line| (line.name, line.verdict)).collect()
 }
 
 #[test]
 fn a_little_more_or_less_passes_and_no_more_than_that() {
-    let book = book(&[
-        ("sync", entry(100_000, 0.0)),
-        ("store", entry(100_000, 5.0)),
-    ]);
+    let book = book(&[("sync", entry(100_000, 0.0)), ("store", entry(100_000, 5.0))]);
     for (name, count, verdict) in [
         ("sync", 105_000, Verdict::Same),
         ("sync", 105_001, Verdict::Grew),
@@ -67,20 +56,10 @@ fn a_little_more_or_less_passes_and_no_more_than_that() {
 #[test]
 fn scenes_that_come_and_go_are_told_of() {
     let book = book(&[("a", entry(1, 0.0)), ("b", entry(2, 0.0))]);
-    let expected = [
-        ("a", Verdict::Same),
-        ("b", Verdict::Gone),
-        ("c", Verdict::New),
-    ];
+    let expected = [("a", Verdict::Same), ("b", Verdict::Gone), ("c", Verdict::New)];
     let expected = expected.map(|(name, verdict)| (name.to_owned(), verdict));
     assert_eq!(verdicts(&book, &[("a", 1), ("c", 3)]), expected);
-    assert!(
-        expected
-            .iter()
-            .filter(|(_, verdict)| verdict.passes())
-            .count()
-            == 1
-    );
+    assert!(expected.iter().filter(|(_, verdict)| verdict.passes()).count() == 1);
 }
 
 #[test]

@@ -89,10 +89,7 @@ fn an_upload_outlives_the_node_that_took_it() {
     for node in [1, 2] {
         let (value, by) = folded(&cluster, node, &path);
         assert_eq!(value, "xx");
-        assert_eq!(
-            by,
-            format!("mine@{}", told["digest"].as_str().expect("text"))
-        );
+        assert_eq!(by, format!("mine@{}", told["digest"].as_str().expect("text")));
     }
     // It comes back with nothing, and learns all of it from the others.
     cluster.restart(0);
@@ -111,14 +108,8 @@ fn a_minority_takes_nothing_and_a_majority_goes_on() {
     assert!(detail.contains("1 of the 2 nodes"), "{detail}");
     assert!(detail.contains("nothing was changed"), "{detail}");
     let other = "/v1/reconcilers/other?accept=unlawful&timeout_ms=1000";
-    cluster
-        .at(0)
-        .put(other, wasm("test/misbehave.core.wasm"))
-        .refused(503, "quorum_unmet");
-    cluster
-        .at(0)
-        .get("/v1/reconcilers/other")
-        .refused(404, "no_such_reconciler");
+    cluster.at(0).put(other, wasm("test/misbehave.core.wasm")).refused(503, "quorum_unmet");
+    cluster.at(0).get("/v1/reconcilers/other").refused(404, "no_such_reconciler");
     cluster
         .at(0)
         .delete("/v1/reconcilers/mine?confirm=mine&timeout_ms=1000")
@@ -129,9 +120,7 @@ fn a_minority_takes_nothing_and_a_majority_goes_on() {
     upload(&cluster, 0, "other", "test/misbehave.core.wasm");
     make_table(&cluster, 0, "t", &json!({"reconciler": "other"}));
     cluster.nodes[2].resume();
-    until("the third has heard of it", || {
-        cluster.at(2).get("/v1/tables/t").status.as_u16() == 200
-    });
+    until("the third has heard of it", || cluster.at(2).get("/v1/tables/t").status.as_u16() == 200);
 }
 
 #[test]
@@ -187,10 +176,7 @@ fn a_rollback_moves_tables_but_no_pins_and_is_undone_by_another() {
         cluster.at(node).post(path, body.to_string())
     };
     let told = roll_back(2, &json!({})).is(200).document();
-    assert_eq!(
-        told["rolled_back"],
-        json!({"from": second, "to": first, "changed": true})
-    );
+    assert_eq!(told["rolled_back"], json!({"from": second, "to": first, "changed": true}));
     assert_eq!(folds_with(2, "follows"), Some(first.clone()));
     assert_eq!(folds_with(2, "pinned"), Some(second.clone()));
     // Lost with the node that took it? No.
@@ -232,10 +218,7 @@ fn a_rollback_moves_tables_but_no_pins_and_is_undone_by_another() {
     let unknown = json!({"digest": format!("sha256:{}", "0".repeat(64))});
     roll_back(0, &unknown).refused(404, "no_such_reconciler");
     let path = "/v1/reconcilers/lww/rollback";
-    cluster
-        .at(0)
-        .post(path, "{}")
-        .refused(409, "no_earlier_version");
+    cluster.at(0).post(path, "{}").refused(409, "no_earlier_version");
 }
 
 #[test]
@@ -244,18 +227,12 @@ fn a_module_in_use_is_not_deleted_and_one_that_is_deleted_stays_so() {
     upload(&cluster, 0, "mine", "test/misbehave.wasm");
     make_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
     let path = "/v1/reconcilers/mine?confirm=mine&timeout_ms=60000";
-    cluster
-        .at(0)
-        .delete("/v1/reconcilers/mine")
-        .refused(400, "bad_request");
+    cluster.at(0).delete("/v1/reconcilers/mine").refused(400, "bad_request");
     let reply = cluster.at(0).delete(path);
     assert_eq!(reply.document()["tables"], json!(["wishes"]));
     let detail = reply.refused(409, "reconciler_in_use");
     assert!(detail.contains("the table wishes"), "{detail}");
-    cluster
-        .at(0)
-        .delete("/v1/reconcilers/lww?confirm=lww")
-        .refused(409, "built_in");
+    cluster.at(0).delete("/v1/reconcilers/lww?confirm=lww").refused(409, "built_in");
     // One node sleeps through it, and must not bring it back.
     cluster.nodes[2].kill9();
     let table = "/v1/tables/wishes?confirm=wishes&timeout_ms=60000";
@@ -277,9 +254,7 @@ fn a_module_in_use_is_not_deleted_and_one_that_is_deleted_stays_so() {
 /// What the metrics of a node say.
 fn metric(cluster: &Cluster, node: usize, line: &str) -> f64 {
     let text = cluster.at(node).get("/metrics").is(200).text();
-    let found = text
-        .lines()
-        .find_map(|one| one.strip_prefix(line)?.trim().parse().ok());
+    let found = text.lines().find_map(|one| one.strip_prefix(line)?.trim().parse().ok());
     found.unwrap_or_else(|| panic!("no {line} in {text}"))
 }
 
@@ -308,10 +283,7 @@ fn one_poisoned_item_harms_nobody_else() {
     assert!(health["spared"].as_u64() > Some(20), "{health}");
     // Put right by a client, it is folded again at once.
     let token = cluster.at(0).get(&poison).is(300);
-    let token = token
-        .header("kinfold-context")
-        .expect("a context")
-        .to_owned();
+    let token = token.header("kinfold-context").expect("a context").to_owned();
     cluster.at(0).put_with(&poison, "x", &token).is(204);
     cluster.at(0).put(&poison, "x").is(204);
     let reply = cluster.at(0).get(&poison).is(200);
@@ -330,10 +302,7 @@ fn a_module_that_fails_everywhere_is_quarantined_and_a_rollback_ends_it() {
     }
     let quarantined = || shown(&cluster, 0, "mine")["health"]["quarantined_since"].is_string();
     for number in 0..16 {
-        cluster
-            .at(0)
-            .get(&item("t", format!("bad{number}")))
-            .is(300);
+        cluster.at(0).get(&item("t", format!("bad{number}"))).is(300);
     }
     assert!(quarantined());
     let gauge = "kinfold_reconciler_quarantined{name=\"mine\"}";
@@ -350,10 +319,7 @@ fn a_module_that_fails_everywhere_is_quarantined_and_a_rollback_ends_it() {
     });
     assert!(why.iter().any(|why| why.contains("quarantined")), "{why:?}");
     let after = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
-    assert!(
-        after <= before + 1.0,
-        "one probe at most: {before}, then {after}"
-    );
+    assert!(after <= before + 1.0, "one probe at most: {before}, then {after}");
 
     // Good items get it out by themselves, a probe now and then.
     until("probes have ended the quarantine", || {

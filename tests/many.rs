@@ -29,14 +29,8 @@ fn key(number: usize) -> Key {
 fn a_list_is_whole_while_nodes_die_and_lose_their_disks() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     let client = client(&cluster);
-    let put = |number: usize| {
-        Ask::put(
-            "events",
-            key(number),
-            format!("{number}"),
-            "application/json",
-        )
-    };
+    let put =
+        |number: usize| Ask::put("events", key(number), format!("{number}"), "application/json");
     let asks: Vec<Ask> = (0..KEPT).map(put).collect();
     let answers = runtime().block_on(client.batch(&asks)).expect("answers");
     assert_eq!(answers.len(), KEPT);
@@ -122,11 +116,7 @@ fn a_stream_goes_on_at_another_node() {
     let asks = (0..1_500).map(|number| Ask::put("raw", format!("k{number}"), "x", "text/plain"));
     let asks: Vec<Ask> = asks.collect();
     let answers = runtime().block_on(client.batch(&asks)).expect("answers");
-    assert!(
-        answers
-            .iter()
-            .all(|answer| matches!(answer, Answer::Written(_)))
-    );
+    assert!(answers.iter().all(|answer| matches!(answer, Answer::Written(_))));
     let ndjson = |path: &str| {
         crate::common::http::with(
             kinfold_client::Request::get(path),
@@ -134,18 +124,12 @@ fn a_stream_goes_on_at_another_node() {
             "application/x-ndjson",
         )
     };
-    let first = cluster
-        .at(0)
-        .send(ndjson("/v1/tables/raw/items?limit=700"))
-        .is(200)
-        .text();
+    let first = cluster.at(0).send(ndjson("/v1/tables/raw/items?limit=700")).is(200).text();
     let cursor = first.lines().last().expect("a cursor");
     let cursor: serde_json::Value = serde_json::from_str(cursor).expect("JSON");
     let cursor = cursor["cursor"].as_str().expect("more follows");
     cluster.nodes[0].kill9();
-    let rest = cluster
-        .at(1)
-        .send(ndjson(&format!("/v1/tables/raw/items?cursor={cursor}")));
+    let rest = cluster.at(1).send(ndjson(&format!("/v1/tables/raw/items?cursor={cursor}")));
     let rest = rest.is(200).text();
     let keys = [&first, &rest].into_iter().flat_map(|text| text.lines());
     let keys: Vec<String> = keys
@@ -167,9 +151,7 @@ fn a_batch_says_what_failed() {
         {"put": {"table": "raw", "partition_key": "b", "value": 2, "w": 3}},
         {"get": {"table": "raw", "partition_key": "c", "r": "all"}},
     ]});
-    let reply = cluster
-        .at(0)
-        .post("/v1/batch?timeout_ms=10000", body.to_string());
+    let reply = cluster.at(0).post("/v1/batch?timeout_ms=10000", body.to_string());
     let told = reply.is(409).document();
     let statuses: Vec<u64> = told["answers"]
         .as_array()
@@ -178,15 +160,7 @@ fn a_batch_says_what_failed() {
         .map(|answer| answer["status"].as_u64().expect("a number"))
         .collect();
     assert_eq!(statuses[0], 204, "{told}");
-    assert!(
-        statuses[1..]
-            .iter()
-            .all(|status| [503, 504].contains(status)),
-        "{told}"
-    );
+    assert!(statuses[1..].iter().all(|status| [503, 504].contains(status)), "{told}");
     assert_eq!(told["failed"], 2);
-    assert_eq!(
-        cluster.at(1).get("/v1/tables/raw/items/a").is(200).text(),
-        "1"
-    );
+    assert_eq!(cluster.at(1).get("/v1/tables/raw/items/a").is(200).text(), "1");
 }

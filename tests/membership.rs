@@ -14,16 +14,8 @@ const TABLES: &str = "[tables.raw]\n\n[tables.limited]\nmax_value_bytes = 100\n"
 #[test]
 fn three_nodes_settle_whatever_the_order_of_their_start() {
     let cluster = Cluster::prepare(3, Plan::with(TABLES));
-    for (turn, order) in [
-        [0, 1, 2],
-        [0, 2, 1],
-        [1, 0, 2],
-        [1, 2, 0],
-        [2, 0, 1],
-        [2, 1, 0],
-    ]
-    .into_iter()
-    .enumerate()
+    for (turn, order) in
+        [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]].into_iter().enumerate()
     {
         for node in order {
             cluster.nodes[node].start();
@@ -35,14 +27,8 @@ fn three_nodes_settle_whatever_the_order_of_their_start() {
         }
         let path = item("raw", "k");
         cluster.at(order[0]).get(&path).refused(404, "not_found");
-        cluster
-            .at(order[0])
-            .put(&format!("{path}?w=all"), format!("turn {turn}"))
-            .is(204);
-        assert_eq!(
-            cluster.at(order[2]).get(&path).is(200).text(),
-            format!("turn {turn}")
-        );
+        cluster.at(order[0]).put(&format!("{path}?w=all"), format!("turn {turn}")).is(204);
+        assert_eq!(cluster.at(order[2]).get(&path).is(200).text(), format!("turn {turn}"));
         for node in &cluster.nodes {
             node.kill9();
             node.forget();
@@ -65,10 +51,7 @@ fn a_cluster_remembers_itself_without_its_seeds() {
     }
     assert!(cluster.settle());
     for node in &cluster.nodes {
-        assert_eq!(
-            node.http().get(&format!("{path}?r=all")).is(200).text(),
-            "v"
-        );
+        assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), "v");
     }
     // An orderly end is no leave either.
     assert_eq!(cluster.nodes[1].stop().code(), Some(0));
@@ -82,9 +65,7 @@ fn a_cluster_remembers_itself_without_its_seeds() {
 #[test]
 fn clusters_never_mix_and_a_node_without_one_says_why() {
     let cluster = Cluster::prepare(5, Plan::default());
-    let [a, b, c, d, e] = &cluster.nodes[..] else {
-        unreachable!("five nodes")
-    };
+    let [a, b, c, d, e] = &cluster.nodes[..] else { unreachable!("five nodes") };
     let nowhere = format!("127.0.0.1:{}", free_port());
     a.configure(&[a.address()], TABLES);
     b.configure(&[b.address()], TABLES);
@@ -111,9 +92,7 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
     assert_eq!(reply.header("retry-after"), Some("1"));
     reply.refused(503, "not_ready");
     c.http().get("/healthz").is(200);
-    c.http()
-        .put("/v1/tables/made", "{}")
-        .refused(503, "not_ready");
+    c.http().put("/v1/tables/made", "{}").refused(503, "not_ready");
 
     // What b remembers goes before what its seed list says now, since it is not alone.
     until("b and e are one cluster", || {
@@ -121,12 +100,8 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
             |node: &crate::common::Node| node.not_ready().is_none() && node.members() == ["b", "e"];
         settled(b) && settled(e)
     });
-    a.http()
-        .put(&item("raw", "k"), "of a")
-        .refused(504, "quorum_unmet");
-    a.http()
-        .put(&format!("{}?w=1", item("raw", "k")), "of a")
-        .is(204);
+    a.http().put(&item("raw", "k"), "of a").refused(504, "quorum_unmet");
+    a.http().put(&format!("{}?w=1", item("raw", "k")), "of a").is(204);
     b.kill9();
     b.configure(&[a.address()], TABLES);
     b.start();
@@ -140,9 +115,7 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
     });
     assert_eq!(a.members(), ["a"]);
     assert_eq!(b.members(), ["b", "e"]);
-    b.http()
-        .get(&format!("{}?r=1", item("raw", "k")))
-        .refused(404, "not_found");
+    b.http().get(&format!("{}?r=1", item("raw", "k"))).refused(404, "not_found");
 
     // The right seed list mends the others.
     for node in [c, d] {
@@ -159,9 +132,7 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
 }
 
 fn define(cluster: &Cluster, node: usize, name: &str, definition: &Value) -> crate::common::Reply {
-    cluster
-        .at(node)
-        .put(&format!("/v1/tables/{name}"), definition.to_string())
+    cluster.at(node).put(&format!("/v1/tables/{name}"), definition.to_string())
 }
 
 /// Waits until every node gives this definition, as far as it goes.
@@ -184,45 +155,20 @@ fn wait_table(cluster: &Cluster, name: &str, wanted: &Value) {
 fn tables_are_made_changed_and_ended_anywhere() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     define(&cluster, 0, "wishes", &json!({"n": 3, "r": 1, "w": "all"})).is(201);
-    wait_table(
-        &cluster,
-        "wishes",
-        &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}),
-    );
+    wait_table(&cluster, "wishes", &json!({"n": 3, "r": 1, "w": "all", "reconciler": "none"}));
     let path = item("wishes", "k");
     cluster.at(2).put(&path, "v").is(204);
-    define(
-        &cluster,
-        1,
-        "wishes",
-        &json!({"max_value_bytes": "1KiB", "reconciler": "lww"}),
-    )
-    .is(200);
-    wait_table(
-        &cluster,
-        "wishes",
-        &json!({"max_value_bytes": 1024, "reconciler": "lww"}),
-    );
-    cluster
-        .at(0)
-        .put(&path, vec![0; 1025])
-        .refused(413, "too_large");
+    define(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"})).is(200);
+    wait_table(&cluster, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
+    cluster.at(0).put(&path, vec![0; 1025]).refused(413, "too_large");
     // The same again is no change.
-    define(
-        &cluster,
-        2,
-        "wishes",
-        &json!({"max_value_bytes": 1024, "reconciler": "lww"}),
-    )
-    .is(200);
+    define(&cluster, 2, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"})).is(200);
 
     // A table made again under its name shares nothing with the old one.
     let gone = cluster.at(0).delete("/v1/tables/wishes?confirm=wishes");
     gone.is(204);
     for node in &cluster.nodes {
-        until("the table is gone", || {
-            node.http().get("/v1/tables/wishes").status == 404
-        });
+        until("the table is gone", || node.http().get("/v1/tables/wishes").status == 404);
         node.http().get(&path).refused(404, "no_such_table");
     }
     define(&cluster, 2, "wishes", &json!({})).is(201);
@@ -233,9 +179,7 @@ fn tables_are_made_changed_and_ended_anywhere() {
     let names = |node: usize| -> Vec<String> {
         let document = cluster.at(node).get("/v1/tables").is(200).document();
         let tables = document["tables"].as_array().expect("tables").iter();
-        tables
-            .map(|table| table["name"].as_str().expect("a name").to_owned())
-            .collect()
+        tables.map(|table| table["name"].as_str().expect("a name").to_owned()).collect()
     };
     until("every node lists all", || {
         (0..3).all(|node| names(node) == ["limited", "raw", "wishes"])
@@ -273,14 +217,8 @@ fn what_was_said_last_about_a_table_holds() {
     }
     wait_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
     let path = item("limited", "k");
-    cluster
-        .at(0)
-        .send(Request::put(&path, vec![0; 300]))
-        .is(204);
-    cluster
-        .at(1)
-        .put(&path, vec![0; 301])
-        .refused(413, "too_large");
+    cluster.at(0).send(Request::put(&path, vec![0; 300])).is(204);
+    cluster.at(1).put(&path, vec![0; 301]).refused(413, "too_large");
 }
 
 #[test]
@@ -308,11 +246,7 @@ fn an_edited_config_file_changes_what_was_edited_and_nothing_else() {
         node.start();
         node.wait_ready();
     };
-    edit(
-        1,
-        "[tables.raw]",
-        "[tables.raw]\nmax_value_bytes = \"2MiB\"",
-    );
+    edit(1, "[tables.raw]", "[tables.raw]\nmax_value_bytes = \"2MiB\"");
     let expected = json!({
         "w": 3, "max_siblings": 50, "reconciler": "lww", "max_value_bytes": 2 << 20,
     });
@@ -323,9 +257,7 @@ fn an_edited_config_file_changes_what_was_edited_and_nothing_else() {
 
     // An edit that would make items unreadable is told and not made.
     edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
-    until("the node says why", || {
-        cluster.nodes[2].said().contains("--confirm raw")
-    });
+    until("the node says why", || cluster.nodes[2].said().contains("--confirm raw"));
     wait_table(&cluster, "raw", &expected);
     assert_eq!(cluster.at(2).get(&item("raw", "k")).is(200).text(), "v");
 }
@@ -377,9 +309,7 @@ fn wait_not_ready(node: &crate::common::Node, wanted: &str) {
             false => Err(reason),
         }
     });
-    node.http()
-        .put(&item("raw", "k"), "v")
-        .refused(503, "not_ready");
+    node.http().put(&item("raw", "k"), "v").refused(503, "not_ready");
 }
 
 /// A node that was removed: refused with its disk, taken without.
@@ -388,9 +318,7 @@ fn comes_back_only_empty(cluster: &Cluster, index: usize, others: &[&str]) {
     for _ in 0..2 {
         node.start();
         wait_not_ready(node, "empty its data directory");
-        node.http()
-            .post("/v1/cluster/leave", "")
-            .refused(503, "not_ready");
+        node.http().post("/v1/cluster/leave", "").refused(503, "not_ready");
         wait_members(cluster, others);
         assert_eq!(node.stop().code(), Some(0));
     }
@@ -417,10 +345,7 @@ fn a_node_leaves_is_gone_and_comes_back_empty() {
         let path = item("raw", format!("k{key}"));
         let read = cluster.at(key % 3).get(&path).is(200).text();
         assert_eq!(read, format!("v{key}"));
-        cluster
-            .at(key % 3)
-            .put(&format!("{path}?w=all"), "new")
-            .is(204);
+        cluster.at(key % 3).put(&format!("{path}?w=all"), "new").is(204);
     }
     assert_eq!(d.stop().code(), Some(0));
     comes_back_only_empty(&cluster, 3, &["a", "b", "c"]);
@@ -434,14 +359,9 @@ fn a_node_leaves_is_gone_and_comes_back_empty() {
 fn a_dead_node_is_removed_and_its_disk_stays_away() {
     let cluster = Cluster::start(4, Plan::with(TABLES));
     let a = &cluster.nodes[0];
-    let detail = a
-        .http()
-        .delete("/v1/cluster/members/b")
-        .refused(409, "member_is_up");
+    let detail = a.http().delete("/v1/cluster/members/b").refused(409, "member_is_up");
     assert!(detail.contains("kinfold cluster leave"), "{detail}");
-    a.http()
-        .delete("/v1/cluster/members/nobody")
-        .refused(404, "no_such_member");
+    a.http().delete("/v1/cluster/members/nobody").refused(404, "no_such_member");
     let said = printed(&kinfold(&a.endpoint(), &["remove", "b"]), 4);
     assert!(said.contains("member_is_up"), "{said}");
     printed(&kinfold(&a.endpoint(), &["remove", "nobody"]), 3);
@@ -464,9 +384,7 @@ fn a_dead_node_is_removed_and_its_disk_stays_away() {
 fn the_last_node_does_not_leave() {
     let cluster = Cluster::start(1, Plan::with(TABLES));
     let only = &cluster.nodes[0];
-    only.http()
-        .post("/v1/cluster/leave", "")
-        .refused(409, "last_member");
+    only.http().post("/v1/cluster/leave", "").refused(409, "last_member");
     let said = printed(&kinfold(&only.endpoint(), &["leave"]), 4);
     assert!(said.contains("let another node join first"), "{said}");
     let several = format!("{},{}", only.endpoint(), only.endpoint());

@@ -43,20 +43,13 @@ fn wasm(name: &str) -> Vec<u8> {
 /// Uploads the module that misbehaves on request, under this name.
 fn upload_misbehave(cluster: &Cluster, node: usize, name: &str) -> Value {
     let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
-    cluster
-        .at(node)
-        .put(&path, wasm("test/misbehave.wasm"))
-        .is(201)
-        .document()
+    cluster.at(node).put(&path, wasm("test/misbehave.wasm")).is(201).document()
 }
 
 /// Makes a table with this reconciler, and waits until every node folds with it.
 fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
     let definition = json!({"reconciler": reconciler}).to_string();
-    cluster
-        .at(node)
-        .put(&format!("/v1/tables/{name}"), definition)
-        .is(201);
+    cluster.at(node).put(&format!("/v1/tables/{name}"), definition).is(201);
     let probe = item(name, "probe");
     for _ in 0..2 {
         cluster.at(node).put(&probe, "probe").is(204);
@@ -68,10 +61,7 @@ fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
                 200 => Ok(()),
                 // Until the module is here, fetched by its digest and compiled,
                 // clients get the siblings.
-                300 => Err(reply
-                    .header("kinfold-reconcile-error")
-                    .expect("a reason")
-                    .to_owned()),
+                300 => Err(reply.header("kinfold-reconcile-error").expect("a reason").to_owned()),
                 404 => Err(reply.refused(404, "no_such_table")),
                 _ => Err(reply.text()),
             }
@@ -82,11 +72,8 @@ fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
 /// Waits until a node has the bytes of a module; returns them.
 fn wait_module(http: &crate::common::Http, name: &str) -> Vec<u8> {
     eventually(&format!("{name} has arrived"), || {
-        let request = with(
-            Request::get(format!("/v1/reconcilers/{name}")),
-            "accept",
-            "application/wasm",
-        );
+        let request =
+            with(Request::get(format!("/v1/reconcilers/{name}")), "accept", "application/wasm");
         let reply = http.send(request);
         match reply.status.as_u16() {
             200 => Ok(reply.body.to_vec()),
@@ -115,28 +102,19 @@ fn values_that_a_module_refuses_cost_their_own_items_only() {
     assert_eq!(healthy.document(), json!({"apple": 1, "pear": 1}));
     let health = http.get("/v1/reconcilers/cart-union").is(200).document();
     assert_eq!(health["health"]["quarantined_since"], Value::Null);
-    assert!(
-        health["health"]["refusals"].as_u64() >= Some(20),
-        "{health}"
-    );
+    assert!(health["health"]["refusals"].as_u64() >= Some(20), "{health}");
 }
 
 #[test]
 fn an_unlawful_module_is_refused_with_a_counterexample() {
     let cluster = cluster();
     let bytes = wasm("test/misbehave.wasm");
-    let reply = cluster
-        .at(0)
-        .put("/v1/reconcilers/lawless", bytes.clone())
-        .is(422);
+    let reply = cluster.at(0).put("/v1/reconcilers/lawless", bytes.clone()).is(422);
     let counterexample = reply.document()["counterexample"].clone();
     assert!(counterexample["law"].is_string(), "{counterexample}");
     let detail = reply.refused(422, "law_violated");
     assert!(detail.contains("not lawful"), "{detail}");
-    cluster
-        .at(0)
-        .get("/v1/reconcilers/lawless")
-        .refused(404, "no_such_reconciler");
+    cluster.at(0).get("/v1/reconcilers/lawless").refused(404, "no_such_reconciler");
 
     cluster
         .at(0)
@@ -153,11 +131,7 @@ fn an_unlawful_module_is_refused_with_a_counterexample() {
     // It is marked wherever it is shown, and on every node.
     for node in &cluster.nodes {
         assert_eq!(wait_module(node.http(), "lawless"), bytes);
-        let shown = node
-            .http()
-            .get("/v1/reconcilers/lawless")
-            .is(200)
-            .document();
+        let shown = node.http().get("/v1/reconcilers/lawless").is(200).document();
         assert_eq!(shown["digest"], told["digest"]);
         assert_eq!(shown["laws"]["verdict"], "unlawful");
         assert_eq!(shown["built_in"], false);
@@ -177,27 +151,17 @@ fn an_unlawful_module_is_refused_with_a_counterexample() {
 #[test]
 fn a_lawful_module_is_taken_and_may_come_as_a_core_module() {
     let cluster = cluster();
-    let told = cluster
-        .at(1)
-        .put("/v1/reconcilers/my-lww", wasm("released/lww.wasm"))
-        .is(201)
-        .document();
+    let told =
+        cluster.at(1).put("/v1/reconcilers/my-lww", wasm("released/lww.wasm")).is(201).document();
     assert_eq!(told["laws"]["verdict"], "no counterexample", "{told}");
     assert!(told["laws"]["cases"].as_u64() > Some(0), "{told}");
     let builtin = cluster.at(1).get("/v1/reconcilers/lww").is(200).document();
-    assert_eq!(
-        told["digest"], builtin["digest"],
-        "a module is its bytes, whoever sent them"
-    );
+    assert_eq!(told["digest"], builtin["digest"], "a module is its bytes, whoever sent them");
 
     let core = wasm("test/misbehave.core.wasm");
     let path = "/v1/reconcilers/core?accept=unlawful&timeout_ms=60000";
     let told = cluster.at(1).put(path, core.clone()).is(201).document();
-    assert_eq!(
-        told["size_bytes"],
-        core.len(),
-        "known by the bytes that were uploaded"
-    );
+    assert_eq!(told["size_bytes"], core.len(), "known by the bytes that were uploaded");
     make_table(&cluster, 1, "cored", "core");
     let path = item("cored", "k");
     cluster.at(0).put(&path, "x").is(204);
@@ -221,11 +185,7 @@ fn a_module_that_fails_costs_its_own_request_and_nothing_else() {
     cluster.at(2).get(&deleted).is(404).token();
     let remember = conflict("remember");
     for _ in 0..3 {
-        assert_eq!(
-            cluster.at(2).get(&remember).is(200).text(),
-            "0",
-            "every fold is the first"
-        );
+        assert_eq!(cluster.at(2).get(&remember).is(200).text(), "0", "every fold is the first");
     }
     // A lone value needs no module.
     let lone = item("wild", "lone");
@@ -237,20 +197,13 @@ fn a_module_that_fails_costs_its_own_request_and_nothing_else() {
     let path = item("wild", "trap");
     cluster.at(2).put_with(&path, "settled", &trapped).is(204);
     assert_eq!(cluster.at(0).get(&path).is(200).text(), "settled");
-    let health = cluster
-        .at(2)
-        .get("/v1/reconcilers/misbehave")
-        .is(200)
-        .document();
+    let health = cluster.at(2).get("/v1/reconcilers/misbehave").is(200).document();
     assert!(health["failures"].as_u64() >= Some(1), "{health}");
     assert!(health["folds"].as_u64() > Some(0), "{health}");
     let path = item("baskets", "beside");
     cluster.at(0).put(&path, r#"{"a":1}"#).is(204);
     cluster.at(1).put(&path, r#"{"b":1}"#).is(204);
-    assert_eq!(
-        cluster.at(2).get(&path).is(200).document(),
-        json!({"a": 1, "b": 1})
-    );
+    assert_eq!(cluster.at(2).get(&path).is(200).document(), json!({"a": 1, "b": 1}));
 }
 
 #[test]
@@ -263,10 +216,7 @@ fn lww_keeps_the_newest() {
         cluster.at(round % 3).put(&path, last.clone()).is(204);
     }
     for node in &cluster.nodes {
-        assert_eq!(
-            node.http().get(&format!("{path}?r=all")).is(200).text(),
-            last
-        );
+        assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), last);
     }
     // Eager: blind writers do not pile up siblings.
     assert!(cluster.at(0).siblings(&path).len() <= 3);
@@ -283,23 +233,14 @@ fn a_remove_sees_every_acknowledged_add() {
     let path = item("carts", "seen");
     for round in 0..30 {
         let thing = format!("thing-{round}");
-        let added = cluster
-            .at(round % 3)
-            .operate(&path, json!({"add": thing, "quantity": 2}));
+        let added = cluster.at(round % 3).operate(&path, json!({"add": thing, "quantity": 2}));
         assert_eq!(added, json!({&thing: 2}));
-        let removed = cluster
-            .at((round + 1) % 3)
-            .operate(&path, json!({"remove": thing}));
+        let removed = cluster.at((round + 1) % 3).operate(&path, json!({"remove": thing}));
         assert_eq!(removed, json!({}));
-        assert_eq!(
-            cluster.at((round + 2) % 3).get(&path).is(200).document(),
-            json!({})
-        );
+        assert_eq!(cluster.at((round + 2) % 3).get(&path).is(200).document(), json!({}));
     }
     assert_eq!(
-        cluster
-            .at(0)
-            .operate(&path, json!({"set": "apple", "quantity": 5})),
+        cluster.at(0).operate(&path, json!({"set": "apple", "quantity": 5})),
         json!({"apple": 5})
     );
     cluster
@@ -334,17 +275,10 @@ fn operations_at_different_nodes_all_count_once() {
         }
     });
     for node in &cluster.nodes {
-        let total = node
-            .http()
-            .get(&format!("{counter}?r=all"))
-            .is(200)
-            .document();
+        let total = node.http().get(&format!("{counter}?r=all")).is(200).document();
         assert_eq!(total, json!(3 * EACH * (3 - 1)), "at {}", node.name);
         let cart = node.http().get(&format!("{cart}?r=all")).is(200).document();
         assert_eq!(cart["shared"], json!(3 * EACH), "at {}", node.name);
-        assert_eq!(
-            cart.as_object().map(|cart| cart.len() as i64),
-            Some(3 * EACH + 1)
-        );
+        assert_eq!(cart.as_object().map(|cart| cart.len() as i64), Some(3 * EACH + 1));
     }
 }

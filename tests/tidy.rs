@@ -10,19 +10,13 @@ use std::path::{Path, PathBuf};
 const STANDS_ON: &[(&str, &[&str])] = &[
     ("api", &["base", "client", "node", "protocol", "reconcile"]),
     ("attributes", &[]),
-    (
-        "backup",
-        &["api", "base", "client", "protocol", "reconcile"],
-    ),
+    ("backup", &["api", "base", "client", "protocol", "reconcile"]),
     ("base", &["protocol"]),
     ("causality", &[]),
     ("cluster", &["attributes", "causality"]),
     ("dynamodb", &["api", "attributes", "node", "protocol"]),
     ("net", &[]),
-    (
-        "node",
-        &["base", "protocol", "reconcile", "store", "transport"],
-    ),
+    ("node", &["base", "protocol", "reconcile", "store", "transport"]),
     ("protocol", &["causality", "cluster", "strict"]),
     ("reconcile", &["base", "laws", "protocol"]),
     ("simulation", &["base", "protocol", "reconcile", "store"]),
@@ -52,10 +46,7 @@ const FORBIDDEN: &[(&str, &[&str])] = &[
     ("cluster", IMPURE_STD),
     ("protocol", IMPURE_STD),
     ("strict", IMPURE_STD),
-    (
-        "node",
-        &["store::sqlite", "transport::http", "reconcile::wasm"],
-    ),
+    ("node", &["store::sqlite", "transport::http", "reconcile::wasm"]),
     ("api", &["store::sqlite", "transport::http"]),
     ("simulation", &["std::time", "std::thread"]),
     ("clients", &["kinfold::"]),
@@ -91,15 +82,9 @@ const OPENS: &[&str] = &[
 const OPENED_ELSEWHERE: &[(&str, &str)] = &[
     ("src/store/sqlite/files/glimpse.rs", "the directory's lock"),
     ("src/store/sqlite/files/unrecorded.rs", "an empty mark"),
-    (
-        "src/store/sqlite/files/log.rs",
-        "logs, on which SQLite has no locks",
-    ),
+    ("src/store/sqlite/files/log.rs", "logs, on which SQLite has no locks"),
     ("src/store/sqlite/files/open.rs", "the directory's lock"),
-    (
-        "src/store/sqlite/files/repair.rs",
-        "marks, and copies of damaged logs",
-    ),
+    ("src/store/sqlite/files/repair.rs", "marks, and copies of damaged logs"),
     ("src/store/sqlite/mod.rs", "the directory's lock"),
 ];
 
@@ -127,23 +112,13 @@ fn sources(folder: &Path, found: &mut Vec<PathBuf>) {
 
 /// The code of a file, without its comments: what is written about may be named.
 fn code(text: &str) -> String {
-    text.lines()
-        .filter(|line| !line.trim_start().starts_with("//"))
-        .collect::<Vec<_>>()
-        .join("\n")
+    text.lines().filter(|line| !line.trim_start().starts_with("//")).collect::<Vec<_>>().join("\n")
 }
 
 fn all() -> Vec<(String, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut found = Vec::new();
-    for folder in [
-        "src",
-        "clients",
-        "tests",
-        "benches",
-        "examples",
-        "reconcilers",
-    ] {
+    for folder in ["src", "clients", "tests", "benches", "examples", "reconcilers"] {
         if root.join(folder).exists() {
             sources(&root.join(folder), &mut found);
         }
@@ -172,9 +147,8 @@ fn every_file_says_what_it_promises() {
 fn the_map_names_what_there_is() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let map = fs::read_to_string(root.join("docs/architecture.md")).expect("docs/architecture.md");
-    let paths = map
-        .split('`')
-        .filter(|text| text.starts_with("src/") || text.starts_with("tests/"));
+    let paths =
+        map.split('`').filter(|text| text.starts_with("src/") || text.starts_with("tests/"));
     let missing: Vec<&str> = paths.filter(|path| !root.join(path).exists()).collect();
     assert!(missing.is_empty(), "docs/architecture.md names {missing:?}");
 }
@@ -216,10 +190,7 @@ fn databases_are_opened_in_one_place() {
             continue;
         }
         let code = code(&text);
-        let code = code
-            .split("#[cfg(test)]\nmod tests {")
-            .next()
-            .unwrap_or_default();
+        let code = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         let used = OPENS.iter().filter(|opens| code.contains(**opens));
         wrong.extend(used.map(|opens| format!("{name} names {opens}")));
     }
@@ -250,22 +221,14 @@ fn rooms_stand_on_what_the_plan_says() {
     for (room, plan) in STANDS_ON {
         let manifest = fs::read_to_string(root.join(room).join("Cargo.toml")).expect(room);
         let named = dependencies(&manifest, "dependencies");
-        let rooms: Vec<&str> = named
-            .iter()
-            .filter_map(|name| name.strip_prefix("kinfold-"))
-            .collect();
+        let rooms: Vec<&str> =
+            named.iter().filter_map(|name| name.strip_prefix("kinfold-")).collect();
         if rooms != *plan {
-            wrong.push(format!(
-                "{room} stands on {rooms:?}, by the plan on {plan:?}"
-            ));
+            wrong.push(format!("{room} stands on {rooms:?}, by the plan on {plan:?}"));
         }
         let is_pure = ["causality", "cluster", "protocol", "simulation"].contains(room);
         let impure = named.iter().filter(|name| IMPURE.contains(&name.as_str()));
-        wrong.extend(
-            impure
-                .filter(|_| is_pure)
-                .map(|name| format!("{room} uses {name}")),
-        );
+        wrong.extend(impure.filter(|_| is_pure).map(|name| format!("{room} uses {name}")));
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }
@@ -285,9 +248,7 @@ fn is_for_tests(name: &str) -> bool {
         "tests",
         "transcripts",
     ];
-    name.trim_end_matches(".rs")
-        .split('/')
-        .any(|part| FOR_TESTS.contains(&part))
+    name.trim_end_matches(".rs").split('/').any(|part| FOR_TESTS.contains(&part))
 }
 
 /// The words of a text.
@@ -348,12 +309,7 @@ fn nothing_is_public_that_nobody_needs() {
 
 #[test]
 fn nothing_is_left_unfinished() {
-    let marks = [
-        "todo!(",
-        "unimplemented!(",
-        concat!("FIX", "ME"),
-        concat!("TO", "DO"),
-    ];
+    let marks = ["todo!(", "unimplemented!(", concat!("FIX", "ME"), concat!("TO", "DO")];
     let unfinished: Vec<String> = all()
         .into_iter()
         .filter(|(name, text)| {

@@ -70,10 +70,8 @@ impl Servers {
         durability: &str,
         under: &[&str],
     ) -> anyhow::Result<Servers> {
-        let free: Vec<TcpListener> = NAMES
-            .iter()
-            .map(|_| TcpListener::bind("127.0.0.1:0"))
-            .collect::<Result<_, _>>()?;
+        let free: Vec<TcpListener> =
+            NAMES.iter().map(|_| TcpListener::bind("127.0.0.1:0")).collect::<Result<_, _>>()?;
         let addresses: Vec<String> = free
             .iter()
             .map(|one| Ok(one.local_addr()?.to_string()))
@@ -90,12 +88,8 @@ impl Servers {
         command.extend(flags.map(str::to_owned));
         command.extend(["--seeds".to_owned(), addresses.join(",")]);
         command.extend(["--config".to_owned(), text(&config)?]);
-        let mut servers = Servers {
-            children: Vec::new(),
-            addresses,
-            data: data.to_owned(),
-            command,
-        };
+        let mut servers =
+            Servers { children: Vec::new(), addresses, data: data.to_owned(), command };
         for (name, address) in NAMES.iter().zip(servers.addresses.clone()) {
             let child = servers.spawn(name, &address)?;
             servers.children.push(child);
@@ -114,9 +108,7 @@ impl Servers {
             .arg("--data-dir")
             .arg(self.data.join(name))
             .stdout(Stdio::null())
-            .stderr(std::fs::File::create(
-                self.data.join(format!("{name}.log")),
-            )?)
+            .stderr(std::fs::File::create(self.data.join(format!("{name}.log")))?)
             .spawn()
             .context("the server does not start")
     }
@@ -212,33 +204,20 @@ impl Connection {
         stream.set_nodelay(true)?;
         let (sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
         tokio::spawn(connection);
-        Ok(Connection {
-            sender,
-            host: address.to_owned(),
-        })
+        Ok(Connection { sender, host: address.to_owned() })
     }
 
     /// One exchange that has to succeed; the answer's body is read to its end.
     pub async fn ask(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<()> {
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header(HOST, &self.host);
+        let mut request = Request::builder().method(method).uri(path).header(HOST, &self.host);
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, "application/json");
         }
         self.sender.ready().await?;
-        let answer = self
-            .sender
-            .send_request(request.body(Full::new(body))?)
-            .await?;
+        let answer = self.sender.send_request(request.body(Full::new(body))?).await?;
         let status = answer.status();
         let body = answer.into_body().collect().await?.to_bytes();
-        ensure!(
-            status.is_success(),
-            "{path}: {status} {}",
-            String::from_utf8_lossy(&body),
-        );
+        ensure!(status.is_success(), "{path}: {status} {}", String::from_utf8_lossy(&body),);
         Ok(())
     }
 }

@@ -154,20 +154,14 @@ impl Garage {
         let (rpc, rest) = ports.split_at(NAMES.len());
         let (k2v, s3) = rest.split_at(NAMES.len());
         let secret = secret()?;
-        let mut garage = Garage {
-            children: Vec::new(),
-            addresses: k2v.to_vec(),
-            signer: Signer::new("", "")?,
-        };
+        let mut garage =
+            Garage { children: Vec::new(), addresses: k2v.to_vec(), signer: Signer::new("", "")? };
         let mut tools = Vec::new();
         for (node, name) in NAMES.iter().enumerate() {
             let home = folder.join(name);
             std::fs::create_dir_all(&home)?;
             let listens = (&*rpc[node], &*k2v[node], &*s3[node]);
-            let tool = Tool {
-                program,
-                config: home.join("garage.toml"),
-            };
+            let tool = Tool { program, config: home.join("garage.toml") };
             let config = config(&home, engine, fsync, &secret, listens);
             std::fs::write(&tool.config, config)?;
             let log = File::create(tool.config.with_extension("log"))?;

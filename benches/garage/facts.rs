@@ -32,9 +32,7 @@ impl Facts {
         let cpu = cpu
             .lines()
             .find_map(|line| line.strip_prefix("model name"))
-            .map_or("processors", |line| {
-                line.trim_start_matches([' ', '\t', ':'])
-            });
+            .map_or("processors", |line| line.trim_start_matches([' ', '\t', ':']));
         let version = |program: &Path| {
             let said = output_of(Command::new(program).arg("--version"))?;
             anyhow::Ok(said.trim().to_owned())
@@ -53,31 +51,19 @@ impl Facts {
         };
         let rows = [
             ("version", version(&args.server)?, garage),
-            (
-                "nodes, copies",
-                "3, n = 3".into(),
-                "3, replication_factor = 3".into(),
-            ),
+            ("nodes, copies", "3, n = 3".into(), "3, replication_factor = 3".into()),
             (
                 "an answer waits for",
                 "the defaults of a table: w = 2, r = 2".into(),
                 "consistency_mode = consistent, its default: 2 to write, 2 to read".into(),
             ),
-            (
-                "database",
-                "SQLite, as built in".into(),
-                format!("db_engine = {}", args.engine),
-            ),
+            ("database", "SQLite, as built in".into(), format!("db_engine = {}", args.engine)),
             (
                 "a write survives loss of power",
                 own_durability.into(),
                 args.engine.durability(args.fsync).into(),
             ),
-            (
-                "items",
-                "a table without a reconciler, partition key".into(),
-                partitions,
-            ),
+            ("items", "a table without a reconciler, partition key".into(), partitions),
             (
                 "requests are signed",
                 "no, kinfold has no keys".into(),
@@ -94,11 +80,7 @@ impl Facts {
                 "a batch of puts with sort keys; a list of a partition key".into(),
                 "InsertBatch; ReadBatch".into(),
             ),
-            (
-                "contexts",
-                "in the answers of PUT and GET".into(),
-                "in the answers of GET".into(),
-            ),
+            ("contexts", "in the answers of PUT and GET".into(), "in the answers of GET".into()),
             (
                 "log, metrics",
                 "warn, metrics on".into(),
@@ -132,11 +114,7 @@ impl Facts {
 
 impl fmt::Display for Facts {
     fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            to,
-            "{}\nload average {}",
-            self.machine, self.load_when_started
-        )?;
+        writeln!(to, "{}\nload average {}", self.machine, self.load_when_started)?;
         writeln!(to, "{}", self.workload)?;
         let mut table = table(["configured", SIDES[0], SIDES[1], ""]);
         table.set_content_arrangement(ContentArrangement::Dynamic);

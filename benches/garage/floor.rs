@@ -112,11 +112,7 @@ impl Floor {
     /// Measures all parts, one after another.
     pub fn measure(args: &Args, load: &Load) -> anyhow::Result<Floor> {
         let duration = Duration::from_secs_f64(args.floor_seconds);
-        let load = Load {
-            connections: EXCHANGE_CONNECTIONS,
-            duration,
-            ..load.clone()
-        };
+        let load = Load { connections: EXCHANGE_CONNECTIONS, duration, ..load.clone() };
         let server = Server::start(args)?;
         let target = Arc::new(Target::new(
             "floor",
@@ -187,14 +183,9 @@ struct Server {
 
 impl Server {
     fn start(args: &Args) -> anyhow::Result<Server> {
-        let mut child = command(args, Part::Exchange)?
-            .stdout(Stdio::piped())
-            .spawn()?;
+        let mut child = command(args, Part::Exchange)?.stdout(Stdio::piped()).spawn()?;
         let output = child.stdout.take().context("a pipe was asked for")?;
-        let mut server = Server {
-            child,
-            address: String::new(),
-        };
+        let mut server = Server { child, address: String::new() };
         BufReader::new(output).read_line(&mut server.address)?;
         server.address = server.address.trim().to_owned();
         ensure!(!server.address.is_empty(), "the bare server does not start");
@@ -216,9 +207,7 @@ pub fn child(part: Part, args: &Args) -> anyhow::Result<()> {
     let said = match part {
         Part::Exchange => return exchange(args.value_bytes),
         Part::Rows => serde_json::to_value(rows(args, duration)?)?,
-        Part::Messages => json!(Messages {
-            message_us: messages(args.value_bytes, duration)?
-        }),
+        Part::Messages => json!(Messages { message_us: messages(args.value_bytes, duration)? }),
     };
     println!("{said}");
     Ok(())
@@ -227,9 +216,7 @@ pub fn child(part: Part, args: &Args) -> anyhow::Result<()> {
 /// Answers until it is killed.
 fn exchange(value_bytes: usize) -> anyhow::Result<()> {
     let value = Bytes::from(vec![b'v'; value_bytes]);
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
         println!("{}", listener.local_addr()?);
@@ -318,11 +305,7 @@ fn rows(args: &Args, duration: Duration) -> anyhow::Result<Rows> {
         Ok(READS_A_SNAPSHOT)
     })?;
     let scattered_row_us = write(&open("scattered.db")?, scattered)?;
-    Ok(Rows {
-        row_us,
-        scattered_row_us,
-        read_us,
-    })
+    Ok(Rows { row_us, scattered_row_us, read_us })
 }
 
 /// Mixes the bits of a number (the last steps of SplitMix64).

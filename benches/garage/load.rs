@@ -60,13 +60,8 @@ pub enum Phase {
 
 impl Phase {
     /// All of them, in the order of reports. Lists read what batches put.
-    pub const ALL: [Phase; 5] = [
-        Phase::Put,
-        Phase::Get,
-        Phase::ReadModifyWrite,
-        Phase::PutBatch,
-        Phase::List,
-    ];
+    pub const ALL: [Phase; 5] =
+        [Phase::Put, Phase::Get, Phase::ReadModifyWrite, Phase::PutBatch, Phase::List];
 }
 
 impl fmt::Display for Phase {
@@ -186,9 +181,7 @@ enum Turn {
     /// As soon as it is answered, until then.
     Closed { end: Instant },
     /// When one that is due comes out of its thread's queue.
-    Open {
-        queue: Arc<Mutex<mpsc::Receiver<Instant>>>,
-    },
+    Open { queue: Arc<Mutex<mpsc::Receiver<Instant>>> },
 }
 
 /// One connection and what it does.
@@ -245,9 +238,7 @@ impl Worker {
                     return Ok(Err(refusal));
                 }
                 let context = read.context.context("an item without a context")?;
-                self.connection
-                    .put(key, Some(&context), &self.value)
-                    .await?
+                self.connection.put(key, Some(&context), &self.value).await?
             }
             Phase::PutBatch => {
                 let batch = self.target.batches.fetch_add(1, Ordering::Relaxed);
@@ -255,10 +246,7 @@ impl Worker {
             }
             Phase::List => {
                 let batches = self.target.batches.load(Ordering::Relaxed);
-                ensure!(
-                    batches > 0,
-                    "a list reads what batches put: run put-batch, too"
-                );
+                ensure!(batches > 0, "a list reads what batches put: run put-batch, too");
                 let batch = self.dice.next_u64() % batches;
                 let answer = self.connection.list(batch).await?;
                 let least = self.value.len() * usize::try_from(MANY)?;
@@ -295,9 +283,7 @@ impl Hands {
         for (place, seed) in (0..load.connections).zip(1..) {
             let address = &target.addresses[place % target.addresses.len()];
             let stream = connect(address)?;
-            hands[place % load.threads]
-                .streams
-                .push((stream, address.clone(), seed));
+            hands[place % load.threads].streams.push((stream, address.clone(), seed));
         }
         Ok(hands)
     }

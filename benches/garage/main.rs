@@ -167,12 +167,7 @@ fn side_by_side(args: &Args, data: &Path) -> anyhow::Result<()> {
     let own_data = data.join("kinfold");
     std::fs::create_dir(&own_data)?;
     let runtime = tokio::runtime::Runtime::new()?;
-    let own = runtime.block_on(Servers::start(
-        &own_data,
-        &args.server,
-        &args.durability,
-        &[],
-    ))?;
+    let own = runtime.block_on(Servers::start(&own_data, &args.server, &args.durability, &[]))?;
     let mut targets = vec![Target::new(
         "kinfold",
         own.addresses.clone(),
@@ -249,10 +244,7 @@ fn compare(
         }
     }
     if args.open_seconds > 0.0 {
-        let load = Load {
-            duration: Duration::from_secs_f64(args.open_seconds),
-            ..load.clone()
-        };
+        let load = Load { duration: Duration::from_secs_f64(args.open_seconds), ..load.clone() };
         for round in 1..=args.rounds {
             // A read-modify-write is two requests that wait for each other: no open loop.
             let phases = [Phase::Put, Phase::Get];
@@ -297,9 +289,7 @@ fn tell_open(target: &Target, phase: Phase, round: usize, open: &Open) {
 /// What a program prints with the given arguments.
 fn output_of(command: &mut Command) -> anyhow::Result<String> {
     let shown = format!("{command:?}");
-    let output = command
-        .output()
-        .with_context(|| format!("{shown} does not run"))?;
+    let output = command.output().with_context(|| format!("{shown} does not run"))?;
     ensure!(
         output.status.success(),
         "{shown}: {}: {}",

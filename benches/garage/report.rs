@@ -81,12 +81,7 @@ struct OpenFigures {
 impl Run {
     /// Nothing yet.
     pub fn new(connections: usize) -> Run {
-        Run {
-            connections,
-            closed: Vec::new(),
-            open: Vec::new(),
-            skeletons: Vec::new(),
-        }
+        Run { connections, closed: Vec::new(), open: Vec::new(), skeletons: Vec::new() }
     }
 
     /// The parts of the floor put together: medians, where it was measured.
@@ -163,9 +158,7 @@ impl Run {
         let mut open = Vec::new();
         let mut ratios = Vec::new();
         for phase in Phase::ALL {
-            let both: Vec<Figures> = (0..2)
-                .filter_map(|side| self.figures(side, phase))
-                .collect();
+            let both: Vec<Figures> = (0..2).filter_map(|side| self.figures(side, phase)).collect();
             if let [own, other] = &both[..] {
                 ratios.push(json!({
                     "phase": phase,
@@ -217,12 +210,7 @@ impl fmt::Display for Run {
             );
             row(
                 "p50, p99, p99.9",
-                both(|one| {
-                    format!(
-                        "{:.2}, {:.1}, {:.1} ms",
-                        one.p50_ms, one.p99_ms, one.p999_ms
-                    )
-                }),
+                both(|one| format!("{:.2}, {:.1}, {:.1} ms", one.p50_ms, one.p99_ms, one.p999_ms)),
                 format!("{:.1} × as quick at p99", other.p99_ms / own.p99_ms),
             );
             for one in [&own, &other] {
@@ -253,10 +241,7 @@ impl fmt::Display for Run {
             let texts = [&own, &other].map(|one| {
                 let (p50, p999) = (one.p50_ms, one.p999_ms);
                 let rate = grouped(one.asked_per_second);
-                format!(
-                    "{rate}/s: {p50:.2}, {p999:.1} ms; {:.1} ×",
-                    one.p999_over_p50
-                )
+                format!("{rate}/s: {p50:.2}, {p999:.1} ms; {:.1} ×", one.p999_over_p50)
             });
             let [first, second] = texts;
             let what = format!("{phase}, open loop at half of its best: p50, p99.9; ratio");
@@ -281,11 +266,7 @@ impl fmt::Display for Run {
 impl Report {
     /// Nothing yet.
     pub fn new(facts: Facts) -> Report {
-        Report {
-            facts,
-            runs: Vec::new(),
-            floors: Vec::new(),
-        }
+        Report { facts, runs: Vec::new(), floors: Vec::new() }
     }
 
     /// The floor: all its parts' medians, where it was measured.
@@ -314,12 +295,7 @@ impl Report {
             &us(floor.get_exchange_us),
             "1 each",
         ]);
-        shown.add_row([
-            "SQLite row",
-            &us(floor.row_us),
-            &us(floor.read_us),
-            "3 and 2",
-        ]);
+        shown.add_row(["SQLite row", &us(floor.row_us), &us(floor.read_us), "3 and 2"]);
         shown.add_row([
             "the same with scattered keys",
             &us(floor.scattered_row_us),
@@ -402,11 +378,7 @@ impl Report {
     pub fn verdict(&self) -> String {
         let mut shown = table(["kinfold's goals", "here", "goal", ""]);
         for (what, figure, goal, met) in self.goals() {
-            let side = if what.contains("Garage") {
-                "≥"
-            } else {
-                "≤"
-            };
+            let side = if what.contains("Garage") { "≥" } else { "≤" };
             shown.add_row([
                 &what,
                 &format!("{figure:.1}"),

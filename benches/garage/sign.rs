@@ -126,11 +126,7 @@ fn keyed(key: &[u8]) -> anyhow::Result<Hmac<Sha256>> {
 }
 
 fn mac(hmac: &Hmac<Sha256>, text: &str) -> [u8; 32] {
-    hmac.clone()
-        .chain_update(text.as_bytes())
-        .finalize()
-        .into_bytes()
-        .into()
+    hmac.clone().chain_update(text.as_bytes()).finalize().into_bytes().into()
 }
 
 struct Hex([u8; 32]);

@@ -126,15 +126,9 @@ impl Nodes {
         for number in 0..NODES {
             let folder = data.join(number.to_string());
             std::fs::create_dir(&folder)?;
-            let args = Args {
-                data_dir: Some(folder),
-                ..args.clone()
-            };
+            let args = Args { data_dir: Some(folder), ..args.clone() };
             let mut command = this_program(&args)?;
-            let child = command
-                .arg("--skeleton-node")
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped());
+            let child = command.arg("--skeleton-node").stdin(Stdio::piped()).stdout(Stdio::piped());
             nodes.children.push(child.spawn()?);
             let output = nodes.children[number].stdout.take();
             let mut output = BufReader::new(output.context("a pipe was asked for")?);
@@ -214,9 +208,7 @@ impl Reader {
         if !self.holds.replace(true) {
             self.database.prepare_cached("BEGIN")?.execute([])?;
         }
-        let mut select = self
-            .database
-            .prepare_cached("SELECT row FROM items WHERE key = ?1")?;
+        let mut select = self.database.prepare_cached("SELECT row FROM items WHERE key = ?1")?;
         let row = |found: &rusqlite::Row<'_>| {
             let row = found.get_ref(0)?.as_blob()?;
             Ok(Bytes::copy_from_slice(row))
@@ -257,10 +249,7 @@ pub fn node(args: &Args) -> anyhow::Result<()> {
     scheduling::apply(Scheduling::Batch);
     let folder = args.data_dir.as_deref().context("a node has a folder")?;
     let writer = open(folder)?;
-    let reader = Reader {
-        database: open(folder)?,
-        holds: Cell::new(false),
-    };
+    let reader = Reader { database: open(folder)?, holds: Cell::new(false) };
     let (changes, to_write) = mpsc::channel();
     let (written, done) = queue::unbounded_channel();
     thread::spawn(move || write(&writer, &to_write, &written).expect("the disk takes it"));
@@ -277,9 +266,7 @@ pub fn node(args: &Args) -> anyhow::Result<()> {
         changes,
         reader,
     });
-    let runtime = tokio::runtime::Builder::new_current_thread()
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     LocalSet::new().block_on(&runtime, async {
         for (place, stream) in streams.into_iter().enumerate() {
             stream.set_nonblocking(true)?;
@@ -385,12 +372,8 @@ async fn hear(node: Rc<Node>, place: usize, mut from: OwnedReadHalf) {
             let (kind, id) = (frame.get_u8(), frame.get_u64());
             if kind == Kind::Write as u8 {
                 let key_bytes = frame.get_u16().into();
-                let change = Change {
-                    by: Some(place),
-                    id,
-                    key: frame.split_to(key_bytes),
-                    value: frame,
-                };
+                let change =
+                    Change { by: Some(place), id, key: frame.split_to(key_bytes), value: frame };
                 node.changes.send(change).expect("the writer lives");
             } else if kind == Kind::Read as u8 {
                 node.links[place].say(Kind::Done, id, None);
@@ -423,12 +406,7 @@ async fn answer(
         }
         *response.body_mut() = Full::new(value);
     } else {
-        let change = Change {
-            by: None,
-            id,
-            key,
-            value: body.collect().await?.to_bytes(),
-        };
+        let change = Change { by: None, id, key, value: body.collect().await?.to_bytes() };
         node.changes.send(change).expect("the writer lives");
         *response.status_mut() = StatusCode::NO_CONTENT;
     }

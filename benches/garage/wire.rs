@@ -72,10 +72,7 @@ pub enum Dialect {
     /// Tables without a reconciler.
     Kinfold,
     /// A bucket of K2V; items are spread over partitions of so many.
-    Garage {
-        signer: Box<Signer>,
-        items_per_partition: u64,
-    },
+    Garage { signer: Box<Signer>, items_per_partition: u64 },
     /// The bare server of the floor, which takes anything.
     Bare,
 }
@@ -234,10 +231,7 @@ impl Connection {
         let (host, request) = (&self.host, &mut self.request);
         request.clear();
         let mark = if query.is_empty() { "" } else { "?" };
-        write!(
-            request,
-            "{method} {path}{mark}{query} HTTP/1.1\r\nhost: {host}\r\n"
-        )?;
+        write!(request, "{method} {path}{mark}{query} HTTP/1.1\r\nhost: {host}\r\n")?;
         if let Dialect::Garage { signer, .. } = &mut self.dialect {
             signer.sign(method, path, query, host, request)?;
         }
@@ -255,16 +249,10 @@ impl Connection {
                     "{method} /v1/tables/raw/items/k{key} HTTP/1.1\r\nhost: {host}\r\n"
                 )?;
             }
-            Dialect::Garage {
-                signer,
-                items_per_partition,
-            } => {
+            Dialect::Garage { signer, items_per_partition } => {
                 let path = format!("/{BUCKET}/k{}", key / *items_per_partition);
                 let query = format!("sort_key=s{}", key % *items_per_partition);
-                write!(
-                    request,
-                    "{method} {path}?{query} HTTP/1.1\r\nhost: {host}\r\n"
-                )?;
+                write!(request, "{method} {path}?{query} HTTP/1.1\r\nhost: {host}\r\n")?;
                 signer.sign(method, &path, &query, host, request)?;
             }
         }
@@ -279,9 +267,7 @@ impl Connection {
             self.more().await?;
             // The end of the head may lie across two reads.
             let from = known.saturating_sub(3);
-            let found = self.buffer[from..]
-                .windows(4)
-                .position(|four| four == b"\r\n\r\n");
+            let found = self.buffer[from..].windows(4).position(|four| four == b"\r\n\r\n");
             if let Some(place) = found {
                 break from + place + 4;
             }
@@ -306,17 +292,9 @@ impl Connection {
 
     /// What has come, or waits for some.
     async fn more(&mut self) -> anyhow::Result<()> {
-        ensure!(
-            self.buffer.len() < MAX_ANSWER_BYTES,
-            "{} answers without an end",
-            self.host
-        );
+        ensure!(self.buffer.len() < MAX_ANSWER_BYTES, "{} answers without an end", self.host);
         let read = self.stream.read_buf(&mut self.buffer).await?;
-        ensure!(
-            read > 0,
-            "{} closed a connection that was to be kept",
-            self.host
-        );
+        ensure!(read > 0, "{} closed a connection that was to be kept", self.host);
         Ok(())
     }
 }
@@ -351,11 +329,6 @@ fn parse_head(head: &str, context_name: &str) -> anyhow::Result<(Answer, usize)>
         (_, Some(length)) => length,
         (_, None) => bail!("a body without a length, which this client does not take: {head:?}"),
     };
-    let answer = Answer {
-        status,
-        context,
-        body_bytes,
-        refusal: None,
-    };
+    let answer = Answer { status, context, body_bytes, refusal: None };
     Ok((answer, body_bytes))
 }

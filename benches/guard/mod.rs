@@ -48,11 +48,7 @@ pub struct Circumstances {
 
 impl fmt::Display for Circumstances {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Circumstances {
-            rustc,
-            machine,
-            build,
-        } = self;
+        let Circumstances { rustc, machine, build } = self;
         write!(f, "{rustc}, {machine}, built by {build}")
     }
 }
@@ -126,32 +122,22 @@ impl Book {
                     }
                 }
             };
-            Line {
-                name: name.clone(),
-                before: Some(entry.instructions),
-                now,
-                verdict,
-            }
+            Line { name: name.clone(), before: Some(entry.instructions), now, verdict }
         });
-        let unknown = counts
-            .iter()
-            .filter(|(name, _)| !self.scenes.contains_key(*name))
-            .map(|(name, count)| Line {
+        let unknown = counts.iter().filter(|(name, _)| !self.scenes.contains_key(*name)).map(
+            |(name, count)| Line {
                 name: name.clone(),
                 before: None,
                 now: Some(count.instructions),
                 verdict: Verdict::New,
-            });
+            },
+        );
         known.chain(unknown).collect()
     }
 
     /// The book as a file.
     pub fn text(&self) -> String {
-        let Circumstances {
-            rustc,
-            machine,
-            build,
-        } = &self.counted_with;
+        let Circumstances { rustc, machine, build } = &self.counted_with;
         let mut text = format!(
             "# How many instructions one time of each scene takes (benches/scenes), all\n\
              # threads together. `scripts/count-instructions.sh` holds the code against this\n\
@@ -165,12 +151,8 @@ impl Book {
                 0.0 => String::new(),
                 spread => format!(", spread_percent = {spread:.1}"),
             };
-            writeln!(
-                text,
-                "{name:?} = {{ instructions = {}{spread} }}",
-                entry.instructions
-            )
-            .expect("text is memory");
+            writeln!(text, "{name:?} = {{ instructions = {}{spread} }}", entry.instructions)
+                .expect("text is memory");
         }
         text
     }

@@ -19,11 +19,9 @@ pub fn scenes() -> Vec<Scene> {
         newer.put(mine.context(), dot(7, 1), version(SMALL_BYTES));
         // As many others were written elsewhere, by writers who saw nothing.
         let concurrent = blind(siblings..2 * siblings, SMALL_BYTES);
-        for (what, theirs) in [
-            ("equal", mine.clone()),
-            ("newer", newer),
-            ("concurrent", concurrent),
-        ] {
+        for (what, theirs) in
+            [("equal", mine.clone()), ("newer", newer), ("concurrent", concurrent)]
+        {
             let name = format!("sync/{siblings} siblings, {what}");
             scenes.push(sync(name, mine.clone(), theirs));
         }
@@ -42,14 +40,10 @@ pub fn scenes() -> Vec<Scene> {
         }
         let key = key(1);
         let text = token::of_read(&key, &context);
-        scenes.push(Scene::new(
-            format!("token/encode, {actors} actors"),
-            || (),
-            {
-                let (key, context) = (key.clone(), context.clone());
-                move |()| token::of_read(&key, &context)
-            },
-        ));
+        scenes.push(Scene::new(format!("token/encode, {actors} actors"), || (), {
+            let (key, context) = (key.clone(), context.clone());
+            move |()| token::of_read(&key, &context)
+        }));
         scenes.push(Scene::new(
             format!("token/decode, {actors} actors"),
             || (),

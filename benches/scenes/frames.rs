@@ -22,32 +22,21 @@ pub fn messages() -> Vec<(&'static str, Message)> {
         set: delta(size_bytes),
         hint_for: None,
     };
-    let state = |size_bytes| Message::ReadAnswer {
-        id,
-        answer: Ok(ReadAnswer::State(usual(size_bytes))),
-    };
+    let state =
+        |size_bytes| Message::ReadAnswer { id, answer: Ok(ReadAnswer::State(usual(size_bytes))) };
     vec![
         ("Write, 900 bytes", write(SMALL_BYTES)),
         ("Write, 100 kB", write(LARGE_BYTES)),
         ("WriteAnswer", Message::WriteAnswer { id, answer: Ok(()) }),
         (
             "Read, hash only",
-            Message::Read {
-                id,
-                partition,
-                key: key(1),
-                hash_only: true,
-                once: None,
-            },
+            Message::Read { id, partition, key: key(1), hash_only: true, once: None },
         ),
         (
             "ReadAnswer, hash",
             Message::ReadAnswer {
                 id,
-                answer: Ok(ReadAnswer::Hash {
-                    hash: usual(SMALL_BYTES).hash(),
-                    is_empty: false,
-                }),
+                answer: Ok(ReadAnswer::Hash { hash: usual(SMALL_BYTES).hash(), is_empty: false }),
             },
         ),
         ("ReadAnswer, 900 bytes", state(SMALL_BYTES)),
@@ -62,11 +51,7 @@ pub fn scenes() -> Vec<Scene> {
         let mut frame = BytesMut::new();
         encode(&message, NEWEST, &mut frame).expect("it is small");
         let frame: Bytes = frame.freeze();
-        let batch = if frame.len() > SMALL_BYTES * 2 {
-            32
-        } else {
-            1024
-        };
+        let batch = if frame.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
         let mut buffer = BytesMut::with_capacity(frame.len());
         // A connection's buffer is used again and again.
         let work = move |()| {

@@ -77,10 +77,7 @@ pub fn scenes() -> Vec<Scene> {
         let add = |catalog: &mut Catalog| {
             add_keys(catalog);
         };
-        let guard = Guard {
-            mode: Mode::Enforce,
-            ..Guard::default()
-        };
+        let guard = Guard { mode: Mode::Enforce, ..Guard::default() };
         let mut exchange = Exchange::with_node(add, guard);
         let header = |key: &str| format!("Authorization: Bearer {key}\r\n");
         exchange.ask(&put(1, &header(&key)));
@@ -92,10 +89,7 @@ pub fn scenes() -> Vec<Scene> {
 
 /// Adds as many keys as a cluster may have, and returns one of them.
 fn add_keys(catalog: &mut Catalog) -> Token {
-    let by = Stamp {
-        at_us: 1,
-        by: "a".into(),
-    };
+    let by = Stamp { at_us: 1, by: "a".into() };
     let token = |number: u64| {
         let mut id = KeyId([7; 10]);
         id.0[..8].copy_from_slice(&number.wrapping_mul(0x9e37_79b9_7f4a_7c15).to_be_bytes());
@@ -116,11 +110,7 @@ fn add_keys(catalog: &mut Catalog) -> Token {
             keeps_made: false,
             signing: None,
         };
-        let change = CatalogChange::SetKey {
-            id,
-            key: Box::new(key),
-            seen: None,
-        };
+        let change = CatalogChange::SetKey { id, key: Box::new(key), seen: None };
         catalog.apply(&change, &by).expect("there is room");
     }
     token(MAX_KEYS as u64 / 2)
@@ -187,11 +177,7 @@ fn node(runtime: &Runtime, add: impl FnOnce(&mut Catalog)) -> Arc<Node> {
         Box::new(move || dice.next_u64()),
     );
     let one = QuorumSize::Count(1);
-    let definition = TableDefinition {
-        r: one,
-        w: one,
-        ..TableDefinition::default()
-    };
+    let definition = TableDefinition { r: one, w: one, ..TableDefinition::default() };
     let ((), effects) = machine.change_catalog(clock.now(), |catalog| {
         catalog.set_table(world::TABLE, definition);
         add(catalog);
@@ -257,9 +243,7 @@ fn puts(name: String, exchange: Exchange) -> Scene {
         item = (item + 1) % ITEMS;
         let mut exchange = ready.borrow_mut();
         let (status, fields, _) = exchange.ask(&get(item, ""));
-        let seen = fields
-            .get("kinfold-context")
-            .filter(|_| status == StatusCode::OK);
+        let seen = fields.get("kinfold-context").filter(|_| status == StatusCode::OK);
         let context =
             seen.map(|seen| format!("Kinfold-Context: {}\r\n", seen.to_str().expect("text")));
         put(item, &context.unwrap_or_default())
@@ -282,11 +266,7 @@ impl Exchange {
         let runtime = Builder::new_current_thread().enable_time().build();
         let runtime = runtime.expect("a runtime");
         let served = serve(&runtime, Wire(ends.clone()));
-        Exchange {
-            ends,
-            served,
-            runtime,
-        }
+        Exchange { ends, served, runtime }
     }
 
     /// A connection that the server serves, in front of a node with what this adds to its catalog.

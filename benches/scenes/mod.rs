@@ -63,12 +63,7 @@ impl Scene {
             });
             assert_eq!(outputs.len(), times, "the work is done once when measured");
         };
-        Scene {
-            name: name.into(),
-            batch: 1024,
-            spread_percent: 0.0,
-            run: Box::new(run),
-        }
+        Scene { name: name.into(), batch: 1024, spread_percent: 0.0, run: Box::new(run) }
     }
 
     /// The same, in batches of so many.
@@ -112,10 +107,7 @@ pub fn key(number: u64) -> ItemKey {
 /// The `counter`th write of the `node`th coordinator.
 pub fn dot(node: u64, counter: u64) -> Dot {
     let name = format!("n{node}");
-    let actor = Actor {
-        node: NodeId::of(&name),
-        epoch: Epoch(0x9e37_79b9_7f4a_7c15 ^ node),
-    };
+    let actor = Actor { node: NodeId::of(&name), epoch: Epoch(0x9e37_79b9_7f4a_7c15 ^ node) };
     Dot { actor, counter }
 }
 

@@ -98,10 +98,8 @@ impl Drop for Cluster {
 
 impl Cluster {
     fn new() -> Cluster {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_all()
-            .build()
-            .expect("a runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let dir = tempfile::tempdir().expect("a directory");
         let clock = Arc::new(ManualClock::default());
         // Time zero is before all times.
@@ -168,8 +166,7 @@ impl Cluster {
 
     fn step(&self, clock: &ManualClock) {
         clock.advance_ms(STEP_MS);
-        self.runtime
-            .block_on(async { tokio::time::sleep(STEP).await });
+        self.runtime.block_on(async { tokio::time::sleep(STEP).await });
     }
 
     fn request(&self, number: u64, ask: Ask) -> ItemRequest {
@@ -344,11 +341,7 @@ pub fn scenes() -> Vec<Scene> {
         // As under load: what several have in common is done once.
         Scene::new(
             format!("node/{AT_ONCE} gets at once on three"),
-            move || {
-                with(&many_asks, |cluster| {
-                    (0..AT_ONCE).map(|_| cluster.next_get()).collect()
-                })
-            },
+            move || with(&many_asks, |cluster| (0..AT_ONCE).map(|_| cluster.next_get()).collect()),
             move |requests| with(&many_gets, |cluster| cluster.get_all(requests)),
         )
         .that_varies_by(SPREAD_PERCENT),

@@ -6,17 +6,11 @@ use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 
 /// User and system time of all threads of this process, in nanoseconds.
 fn spent_ns() -> u64 {
-    let mut time = libc::timespec {
-        tv_sec: 0,
-        tv_nsec: 0,
-    };
+    let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
     // SAFETY: the call writes into `time`, which lives until after it, and nowhere
     // else.
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
-    assert_eq!(
-        failed, 0,
-        "every system that kinfold runs on has this clock"
-    );
+    assert_eq!(failed, 0, "every system that kinfold runs on has this clock");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 

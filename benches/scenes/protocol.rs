@@ -138,12 +138,8 @@ pub fn ring_scenes() -> Vec<Scene> {
     let ring = Ring::new(layout.clone());
     let mut partition = 0;
     vec![
-        Scene::new(
-            "ring/build, 1,000 nodes, 65,536 partitions",
-            move || layout.clone(),
-            Ring::new,
-        )
-        .in_batches_of(4),
+        Scene::new("ring/build, 1,000 nodes, 65,536 partitions", move || layout.clone(), Ring::new)
+            .in_batches_of(4),
         Scene::new(
             "ring/preference list, 1,000 nodes, 65,536 partitions",
             || (),

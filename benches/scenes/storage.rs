@@ -35,11 +35,7 @@ pub fn row_scenes() -> Vec<Scene> {
         let row = Row { minted: None, set };
         let mut bytes = Vec::new();
         row::encode(&key, &row, state, &mut bytes);
-        let batch = if bytes.len() > SMALL_BYTES * 2 {
-            32
-        } else {
-            1024
-        };
+        let batch = if bytes.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
         let (at, stored) = (key.clone(), Bytes::from(bytes));
         // The writer keeps one buffer.
         let mut buffer = Vec::with_capacity(stored.len());
@@ -83,11 +79,7 @@ impl Place {
     /// With `ITEMS` items.
     pub fn new(durability: Durability) -> Rc<Place> {
         let dir = tempfile::tempdir().expect("a directory");
-        let options = Options {
-            durability,
-            files: Some(1),
-            ..Options::new(dir.path(), 1)
-        };
+        let options = Options { durability, files: Some(1), ..Options::new(dir.path(), 1) };
         let place = Place {
             store: SqliteStore::open(options).expect("opens"),
             value: Bytes::from(vec![b'v'; SMALL_BYTES]),
@@ -125,11 +117,7 @@ impl Place {
                     now_us: now_us(number),
                     fresh_epoch: epoch(number),
                 },
-                limits: SiblingLimits {
-                    fold_above: None,
-                    max_siblings: 100,
-                    max_actors: 20,
-                },
+                limits: SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 20 },
             },
             hints: Vec::new(),
         }
@@ -141,10 +129,7 @@ impl Place {
         let (number, earlier) = (write % ITEMS, write / ITEMS);
         let mut client = Context::new();
         for counter in 1..=earlier {
-            let actor = Actor {
-                node: NodeId::of("n0"),
-                epoch: epoch(number),
-            };
+            let actor = Actor { node: NodeId::of("n0"), epoch: epoch(number) };
             client.add(Dot { actor, counter }, now_us(number));
         }
         self.put(number, client)
@@ -167,10 +152,7 @@ impl Place {
     /// A read of one of the first items.
     pub fn read(&self) -> StoreRequest {
         let number = self.next.replace(self.next.get() + 1) * 7919 % ITEMS;
-        StoreRequest::Read {
-            partition: partition(number),
-            key: key(number),
-        }
+        StoreRequest::Read { partition: partition(number), key: key(number) }
     }
 
     /// Asks all at once, and waits for all.
@@ -275,13 +257,8 @@ pub fn reads() -> Scene {
 /// Those whose instructions are counted: mostly one at a time, so that no two
 /// threads race for what goes into one commit.
 pub fn counted_scenes() -> Vec<Scene> {
-    let mut scenes = vec![
-        puts(Durability::Os, 1),
-        puts(Durability::Os, 16),
-        deltas(),
-        next_versions(),
-        reads(),
-    ];
+    let mut scenes =
+        vec![puts(Durability::Os, 1), puts(Durability::Os, 16), deltas(), next_versions(), reads()];
     for scene in &mut scenes {
         scene.spread_percent = STORE_SPREAD_PERCENT;
     }

@@ -56,20 +56,12 @@ fn identity(number: usize, partitions: u32) -> Identity {
 impl World {
     /// Three nodes that are ready, with a table of three replicas, and at rest.
     pub fn of_three(partitions: u32) -> World {
-        let mut world = World {
-            nodes: Vec::new(),
-            now_ms: 1,
-            responses: Vec::new(),
-            requests: 0,
-        };
+        let mut world = World { nodes: Vec::new(), now_ms: 1, responses: Vec::new(), requests: 0 };
         for number in 0..3 {
             world.start(identity(number, partitions));
         }
         let is_ready = |node: &Node| {
-            let layout = node
-                .machine
-                .reading_ring()
-                .map(|ring| ring.layout().clone());
+            let layout = node.machine.reading_ring().map(|ring| ring.layout().clone());
             layout.is_some_and(|layout| layout.nodes().len() == 3)
                 && node.machine.readiness().is_ok()
                 && node.machine.writing_rings().len() == 1
@@ -103,20 +95,13 @@ impl World {
             self.now(),
             Box::new(move || dice.next_u64()),
         );
-        self.nodes.push(Node {
-            id,
-            machine,
-            store: MemoryStore::new(number as u64 + 1),
-        });
+        self.nodes.push(Node { id, machine, store: MemoryStore::new(number as u64 + 1) });
         self.carry_out(number, effects);
     }
 
     /// The present.
     fn now(&self) -> Now {
-        Now {
-            wall_us: 1_700_000_000_000_000 + self.now_ms * 1000,
-            monotonic_ms: self.now_ms,
-        }
+        Now { wall_us: 1_700_000_000_000_000 + self.now_ms * 1000, monotonic_ms: self.now_ms }
     }
 
     /// A client asks a node, and is answered before this returns.
@@ -124,9 +109,7 @@ impl World {
         self.requests += 1;
         let request = RequestId(self.requests);
         let now = self.now();
-        let effects = self.nodes[node]
-            .machine
-            .step(now, Input::Client { request, item });
+        let effects = self.nodes[node].machine.step(now, Input::Client { request, item });
         self.carry_out(node, effects);
         assert_eq!(self.responses.len(), 1, "one answer, and at once");
         self.responses.pop().expect("one answer")
@@ -157,20 +140,14 @@ impl World {
             effects.into_iter().map(|effect| (node, effect)).collect();
         while let Some((node, effect)) = waiting.pop_front() {
             let (at, input) = match effect {
-                Effect::Send {
-                    address, message, ..
-                }
-                | Effect::Contact { address, message } => {
+                Effect::Send { address, message, .. } | Effect::Contact { address, message } => {
                     let from = self.nodes[node].id;
                     let to: usize = address.parse().expect("a number");
                     if to < self.nodes.len() {
                         (to, Input::Peer { from, message })
                     } else {
-                        let undelivered = Input::Undelivered {
-                            to: NodeId::NOBODY,
-                            message,
-                            overloaded: false,
-                        };
+                        let undelivered =
+                            Input::Undelivered { to: NodeId::NOBODY, message, overloaded: false };
                         (node, undelivered)
                     }
                 }

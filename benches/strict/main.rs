@@ -53,9 +53,7 @@ enum Work {
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     for work in &args.work {
-        let data = tempfile::Builder::new()
-            .prefix("kinfold-strict-")
-            .tempdir()?;
+        let data = tempfile::Builder::new().prefix("kinfold-strict-").tempdir()?;
         let config = data.path().join("kinfold.toml");
         std::fs::write(config, format!("{TABLES}{STRICT}"))?;
         let mut servers = Servers::start(data.path(), &args.server, "commit", &[]).await?;

@@ -73,11 +73,9 @@ async fn pause_after(servers: &mut Servers, signal: Signal) -> anyhow::Result<Du
 
 /// Measures the pause after each kind of fault.
 pub async fn measure(args: &Args, servers: &mut Servers) -> anyhow::Result<()> {
-    for (signal, what) in [
-        (Signal::TERM, "stops"),
-        (Signal::KILL, "is killed"),
-        (Signal::STOP, "hangs"),
-    ] {
+    for (signal, what) in
+        [(Signal::TERM, "stops"), (Signal::KILL, "is killed"), (Signal::STOP, "hangs")]
+    {
         let mut pauses = Vec::new();
         for _ in 0..args.rounds {
             pauses.push(pause_after(servers, signal).await?.as_millis());

@@ -46,11 +46,7 @@ fn range(text: &str) -> Option<Range<'_>> {
             quality = (value * 1000.0).round() as u32;
         }
     }
-    Some(Range {
-        kind,
-        subtype,
-        quality,
-    })
+    Some(Range { kind, subtype, quality })
 }
 
 /// How much the client likes a type; none when no range covers it.
@@ -122,23 +118,14 @@ mod tests {
             ("nonsense", Some("application/json")),
             ("multipart/mixed", Some("multipart/mixed")),
             ("Multipart/*", Some("multipart/mixed")),
-            (
-                "multipart/mixed, application/json",
-                Some("application/json"),
-            ),
-            (
-                "application/json;q=0.5, multipart/mixed",
-                Some("multipart/mixed"),
-            ),
+            ("multipart/mixed, application/json", Some("application/json")),
+            ("application/json;q=0.5, multipart/mixed", Some("multipart/mixed")),
             ("application/json;q=0, */*", Some("multipart/mixed")),
             ("multipart/mixed;q=0.3, */*;q=0.1", Some("multipart/mixed")),
             ("*/*;q=0", None),
             ("text/html", None),
             ("application/json; charset=utf-8", Some("application/json")),
-            (
-                "application/json;q=7, multipart/mixed;q=0.1",
-                Some("multipart/mixed"),
-            ),
+            ("application/json;q=7, multipart/mixed;q=0.1", Some("multipart/mixed")),
         ] {
             assert_eq!(best(&headers(accept), &OFFERED), expected, "{accept}");
         }
@@ -149,10 +136,7 @@ mod tests {
     fn a_value_is_withheld_only_when_it_is_ruled_out() {
         assert!(!rules_out(&HeaderMap::new(), "text/plain"));
         assert!(!rules_out(&headers("multipart/mixed"), "text/plain"));
-        assert!(rules_out(
-            &headers("text/plain;q=0, */*"),
-            "text/plain; charset=utf-8"
-        ));
+        assert!(rules_out(&headers("text/plain;q=0, */*"), "text/plain; charset=utf-8"));
         assert!(rules_out(&headers("*/*;q=0"), "text/plain"));
         assert!(!rules_out(&headers("*/*;q=0, text/*"), "text/plain"));
     }

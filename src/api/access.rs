@@ -289,9 +289,8 @@ fn who_shows(
     if text.starts_with(signing::SCHEME) {
         return (Who::Signed, None);
     }
-    let is_bearer = text
-        .get(..BEARER.len())
-        .is_some_and(|scheme| scheme.eq_ignore_ascii_case(BEARER));
+    let is_bearer =
+        text.get(..BEARER.len()).is_some_and(|scheme| scheme.eq_ignore_ascii_case(BEARER));
     if !is_bearer {
         return (Who::Nobody(Denial::Missing), None);
     }
@@ -425,9 +424,7 @@ impl Caller<'_> {
     /// Whether the client may know of a table: a key sees the tables with which it may do anything.
     pub fn sees(&self, table: &str) -> bool {
         self.guard.mode != Mode::Enforce
-            || self
-                .key()
-                .is_some_and(|key| key.allow.iter().any(|grant| grant.is_about(table)))
+            || self.key().is_some_and(|key| key.allow.iter().any(|grant| grant.is_about(table)))
     }
 
     /// Refuses an action that the client may not do: with 401 when the client is unknown, else with
@@ -537,11 +534,8 @@ impl Caller<'_> {
 
 /// 403 `forbidden`, with the grant that would be enough.
 fn forbidden(missing: &str) -> Problem {
-    Problem::new(
-        Code::Forbidden,
-        format_args!("the key does not allow this: it lacks {missing}"),
-    )
-    .with_member("missing", missing.into())
+    Problem::new(Code::Forbidden, format_args!("the key does not allow this: it lacks {missing}"))
+        .with_member("missing", missing.into())
 }
 
 /// The smallest grant that would allow this, in the form that people write.

@@ -35,9 +35,7 @@ impl Alarm {
     /// Ready when the deadline has come; otherwise the caller's task is woken then.
     fn poll_until(&mut self, deadline: Instant, context: &mut Context<'_>) -> Poll<()> {
         let deadline = tokio::time::Instant::from_std(deadline);
-        let bell = self
-            .bell
-            .get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
+        let bell = self.bell.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
         let waker = context.waker();
         let is_heard = self.heard_by.as_ref().is_some_and(|by| by.will_wake(waker));
         let goes_off = bell.deadline();
@@ -79,10 +77,7 @@ impl Timer for SharedAlarm {
     }
 
     fn sleep_until(&self, deadline: Instant) -> Pin<Box<dyn Sleep>> {
-        Box::pin(Until {
-            deadline,
-            alarm: self.0.clone(),
-        })
+        Box::pin(Until { deadline, alarm: self.0.clone() })
     }
 
     fn now(&self) -> Instant {

@@ -236,8 +236,7 @@ async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> sup
         let elapsed_ms = || begun.elapsed_ns() / 1_000_000;
         let left_ms = timeout_ms.saturating_sub(elapsed_ms());
         if left_ms == 0 {
-            some.iter()
-                .for_each(|one| answers.push(&Answer::not_begun(one)));
+            some.iter().for_each(|one| answers.push(&Answer::not_begun(one)));
             continue;
         }
         let mut left_ms = left_ms;
@@ -279,14 +278,8 @@ async fn carry_out(service: &Node, asked: &[&Checked], timeout_ms: u64) -> Vec<T
     let (mut eventual, mut strict) = (Vec::new(), Vec::new());
     for one in asked {
         match &one.asked {
-            Asked::Eventual(item) => eventual.push(ItemRequest {
-                timeout_ms,
-                ..item.clone()
-            }),
-            Asked::Strict(item, _) => strict.push(StrictItem {
-                timeout_ms,
-                ..item.clone()
-            }),
+            Asked::Eventual(item) => eventual.push(ItemRequest { timeout_ms, ..item.clone() }),
+            Asked::Strict(item, _) => strict.push(StrictItem { timeout_ms, ..item.clone() }),
         }
     }
     let (eventual, strict) = tokio::join!(service.items(eventual), service.stricts(strict));
@@ -301,8 +294,7 @@ async fn carry_out(service: &Node, asked: &[&Checked], timeout_ms: u64) -> Vec<T
             false => Told::Strict(without_view_of_strict(told), wish.clone()),
         }),
     });
-    told.map(|told| told.expect("each request has an answer"))
-        .collect()
+    told.map(|told| told.expect("each request has an answer")).collect()
 }
 
 /// The size of a request's item, if it is heavy and has to be read.
@@ -359,10 +351,7 @@ impl Used {
             let known = table.or_insert_with(|| (Share::of_table(&one.table), Usage::default()));
             known.1.add(used);
         }
-        Used {
-            tables,
-            key: Share::of_key(caller),
-        }
+        Used { tables, key: Share::of_key(caller) }
     }
 
     pub fn admit(&self, service: &Node) -> Result<(), Problem> {

@@ -97,11 +97,7 @@ impl RequestBody {
                     whole.extend_from_slice(&data);
                 }
             }
-            Ok(if whole.is_empty() {
-                first
-            } else {
-                whole.freeze()
-            })
+            Ok(if whole.is_empty() { first } else { whole.freeze() })
         };
         let read = {
             let mut all = pin!(all);
@@ -109,9 +105,8 @@ impl RequestBody {
             match at_once {
                 // Most bodies arrive together with their heads, and need no timer.
                 Poll::Ready(read) => read,
-                Poll::Pending => tokio::time::timeout(READ_TIMEOUT, all)
-                    .await
-                    .unwrap_or_else(|_| {
+                Poll::Pending => {
+                    tokio::time::timeout(READ_TIMEOUT, all).await.unwrap_or_else(|_| {
                         Err(Problem::new(
                             Code::RequestTimeout,
                             format_args!(
@@ -119,7 +114,8 @@ impl RequestBody {
                                 READ_TIMEOUT.as_secs()
                             ),
                         ))
-                    }),
+                    })
+                }
             }
         };
         if read.is_ok() {

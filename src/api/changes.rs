@@ -69,13 +69,7 @@ impl Endpoint {
         right: Right::Table(Action::Read),
         metric: "changes",
         handler: Handler::Call(|api, names, call| {
-            Box::pin(handle(
-                &api.service,
-                &api.gate,
-                names[0],
-                call.parts,
-                call.caller,
-            ))
+            Box::pin(handle(&api.service, &api.gate, names[0], call.parts, call.caller))
         }),
         paths: &[(
             "/v1/tables/{table}/changes",
@@ -224,12 +218,7 @@ impl Reader {
             limit: limit.unwrap_or(if streams { MAX_ITEMS } else { DEFAULT_LIMIT }),
             wait_ms,
         };
-        let mut reader = Reader {
-            table,
-            history,
-            ask,
-            share,
-        };
+        let mut reader = Reader { table, history, ask, share };
         reader.ask.begin = match query.get("cursor") {
             None | Some("") => Begin::Now,
             Some("start") => Begin::Start,
@@ -243,11 +232,7 @@ impl Reader {
         let ask = self.ask.clone();
         let Some(history) = self.history else {
             let Changes { items, cursor, .. } = service.changes(ask).await?;
-            let alone = |new| Recorded {
-                new,
-                old: None,
-                transaction: None,
-            };
+            let alone = |new| Recorded { new, old: None, transaction: None };
             let changes = items.into_iter().map(alone).collect();
             return Ok(Told { changes, cursor });
         };
@@ -273,10 +258,7 @@ impl Reader {
 
     fn with_scope<T>(&self, work: impl FnOnce(Scope<'_>) -> T) -> T {
         let shelf = self.history.as_ref().map(|history| [&history.shelf.0[..]]);
-        work(Scope {
-            table: self.table.id,
-            words: shelf.as_ref().map_or(WORDS, |words| words),
-        })
+        work(Scope { table: self.table.id, words: shelf.as_ref().map_or(WORDS, |words| words) })
     }
 
     /// Writes a place as a cursor.
@@ -287,11 +269,7 @@ impl Reader {
         let mut bytes = vec![version as u8];
         bytes.extend(place);
         // Records end as their table said when they were written, whatever it says later.
-        bytes.extend(
-            self.history
-                .iter()
-                .flat_map(|history| history.for_us.to_be_bytes()),
-        );
+        bytes.extend(self.history.iter().flat_map(|history| history.for_us.to_be_bytes()));
         self.with_scope(|scope| scope.seal(bytes))
     }
 
@@ -395,12 +373,7 @@ mod tests {
             let query = Query::parse(Some(&format!("wait={text}")), &["wait"]).expect("a query");
             wait_ms(&query).ok()
         };
-        for (text, ms) in [
-            ("30s", 30_000),
-            ("0s", 0),
-            ("1m", 60_000),
-            ("1%20Min", 60_000),
-        ] {
+        for (text, ms) in [("30s", 30_000), ("0s", 0), ("1m", 60_000), ("1%20Min", 60_000)] {
             assert_eq!(wait(text), Some(ms), "{text}");
         }
         for text in ["30", "61s", "-1s", "soon"] {

@@ -82,10 +82,7 @@ files![
 impl File {
     fn new(name: &'static str, bytes: &'static [u8]) -> Self {
         let hash = Sha256::digest(bytes);
-        let digits: String = hash[..16]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let digits: String = hash[..16].iter().map(|byte| format!("{byte:02x}")).collect();
         File {
             name,
             bytes,
@@ -176,10 +173,7 @@ fn handle(file: Option<&str>, call: &Call<'_>) -> Answer {
 fn serve(name: &str, request: &HeaderMap) -> Answer {
     let found = FILES.iter().find(|file| file.name == name);
     let file = found.ok_or_else(|| {
-        Problem::new(
-            Code::NoSuchPath,
-            "the console has no such file; it begins at /console",
-        )
+        Problem::new(Code::NoSuchPath, "the console has no such file; it begins at /console")
     })?;
     let mut response = Response::new(Body::default());
     if file.is_known(request) {

@@ -60,18 +60,12 @@ impl Endpoint {
         methods: "GET, POST, PUT",
         about: About::Items,
         right: Right::Checked(|asked| {
-            let stores = || {
-                asked
-                    .may(Action::Define)
-                    .and_then(|()| asked.may(Action::Write))
-            };
+            let stores = || asked.may(Action::Define).and_then(|()| asked.may(Action::Write));
             if asked.is(&Method::PUT) {
                 return stores();
             }
             // A restore checks the items that it has stored; `page` shows it no more than that.
-            asked
-                .may(Action::Read)
-                .or_else(|lacking| stores().map_err(|_| lacking))
+            asked.may(Action::Read).or_else(|lacking| stores().map_err(|_| lacking))
         }),
         metric: "copies",
         handler: Handler::Call(|api, names, call| {
@@ -193,16 +187,8 @@ async fn handle(service: &Node, table: &str, call: &mut Call<'_>, pass: &mut Pas
 }
 
 /// The parameters of a page.
-const OF_PAGE: [&str; 8] = [
-    "segment",
-    "cursor",
-    "states",
-    "sums",
-    "r",
-    "quorum",
-    "timeout_ms",
-    BACKGROUND,
-];
+const OF_PAGE: [&str; 8] =
+    ["segment", "cursor", "states", "sums", "r", "quorum", "timeout_ms", BACKGROUND];
 /// The parameters of a PUT.
 const OF_STORE: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "run", BACKGROUND];
 /// Says whether the requests of clients go first.
@@ -231,32 +217,20 @@ async fn page(
     let border = |at: u64| (at * u64::from(service.partition_count()) / of) as u32;
     let (first, last) = (Partition(border(at - 1)), border(at).saturating_sub(1));
     if query.flag("sums")? {
-        call.caller
-            .may(Action::Read, AccessScope::Table(&table.name))?;
+        call.caller.may(Action::Read, AccessScope::Table(&table.name))?;
         return sums(service, table, first.0..=last, quorum).await;
     }
-    let words = [
-        b"copies".to_vec(),
-        at.to_be_bytes().to_vec(),
-        of.to_be_bytes().to_vec(),
-    ];
+    let words = [b"copies".to_vec(), at.to_be_bytes().to_vec(), of.to_be_bytes().to_vec()];
     let words: Vec<&[u8]> = words.iter().map(Vec::as_slice).collect();
-    let scope = Scope {
-        table: table.id,
-        words: &words,
-    };
+    let scope = Scope { table: table.id, words: &words };
     let place = match query.get("cursor").filter(|cursor| !cursor.is_empty()) {
         Some(cursor) => scope.read(cursor)?,
-        None => Place {
-            partition: first,
-            after: None,
-        },
+        None => Place { partition: first, after: None },
     };
     let brief = query.flag("states")?;
     let is_restored = brief && table.definition.restoring.is_some();
     if !is_restored {
-        call.caller
-            .may(Action::Read, AccessScope::Table(&table.name))?;
+        call.caller.may(Action::Read, AccessScope::Table(&table.name))?;
     }
     let mut ask = PageAsk {
         table: table.id,
@@ -340,10 +314,7 @@ async fn sums(
         // The leader of a partition knows its items, and nobody adds them up. A backup learns the
         // table's id from this.
         for partition in partitions {
-            let sums = Sums {
-                sums: vec![Sum::default()],
-                unsure: BTreeSet::from([0]),
-            };
+            let sums = Sums { sums: vec![Sum::default()], unsure: BTreeSet::from([0]) };
             let sums = PartitionSums::new(table.id, partition, sums);
             copies::write(Piece::Sums(sums), &mut document);
         }
@@ -371,10 +342,7 @@ fn check_run(query: &Query, table: &Table, run: &str) -> Result<(), Problem> {
     match query.get("run") {
         Some(asked) if *asked != *run => Err(Problem::new(
             Code::InvalidTable,
-            format_args!(
-                "another command fills {} by now, and nothing was stored",
-                table.name
-            ),
+            format_args!("another command fills {} by now, and nothing was stored", table.name),
         )),
         _ => Ok(()),
     }

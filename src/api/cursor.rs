@@ -81,10 +81,7 @@ impl Scope<'_> {
                 Some(ItemKey::decode(&whole)?)
             }
         };
-        Some(Place {
-            partition: Partition(u32::from_be_bytes(*partition)),
-            after,
-        })
+        Some(Place { partition: Partition(u32::from_be_bytes(*partition)), after })
     }
 }
 

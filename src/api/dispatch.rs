@@ -63,12 +63,7 @@ impl Api {
             Handler::Call(handler) => handler,
         };
         let body = RequestBody::new(said, body);
-        let mut call = Call {
-            parts,
-            said,
-            body,
-            caller,
-        };
+        let mut call = Call { parts, said, body, caller };
         let answer = match endpoint.require(&parts.method) {
             Ok(()) => handler(self, &captured, &mut call).await,
             Err(problem) => Err(problem),
@@ -106,17 +101,9 @@ impl Api {
             unreachable!("an item does not capture {captured:?}: see Endpoint::find")
         };
         let body = RequestBody::new(said, body);
-        let mut call = Call {
-            parts,
-            said,
-            body,
-            caller,
-        };
+        let mut call = Call { parts, said, body, caller };
         let answer = match self.gate.enter() {
-            Ok(mut pass) => {
-                self.answer_admitted(table, keys, &mut call, &mut pass, kind)
-                    .await
-            }
+            Ok(mut pass) => self.answer_admitted(table, keys, &mut call, &mut pass, kind).await,
             Err(problem) => Err(problem),
         };
         call.body.discard();

@@ -41,9 +41,7 @@ pub async fn object(
     match serde_json::from_slice(&as_utf8(&bytes)?) {
         Ok(serde_json::Value::Object(object)) => Ok(object),
         Ok(_) => Err(Problem::bad_request("the body is JSON, but not an object")),
-        Err(error) => Err(Problem::bad_request(format_args!(
-            "the body is not JSON: {error}"
-        ))),
+        Err(error) => Err(Problem::bad_request(format_args!("the body is not JSON: {error}"))),
     }
 }
 
@@ -62,16 +60,8 @@ mod tests {
     #[test]
     fn only_marked_json_is_changed() {
         let marked = b"\xef\xbb\xbf{\"add\":1}";
-        assert_eq!(
-            unmarked_operation(marked).as_deref(),
-            Some(&b"{\"add\":1}"[..])
-        );
-        for body in [
-            &b"\xef\xbb\xbf\x01"[..],
-            b"\xff\xfe\x01",
-            b"\x00\x01",
-            b"{}",
-        ] {
+        assert_eq!(unmarked_operation(marked).as_deref(), Some(&b"{\"add\":1}"[..]));
+        for body in [&b"\xef\xbb\xbf\x01"[..], b"\xff\xfe\x01", b"\x00\x01", b"{}"] {
             assert_eq!(unmarked_operation(body), None, "{body:?}");
         }
     }

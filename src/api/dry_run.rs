@@ -76,9 +76,7 @@ async fn handle(
         let report = finished(running.report.await)?;
         super::json(StatusCode::OK, &document(service, &report)).map(Sent::from)
     };
-    response
-        .headers_mut()
-        .insert(VARY, HeaderValue::from_static("Accept"));
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
@@ -119,12 +117,7 @@ async fn plan(
     };
     LIMIT.check(limit)?;
     EXAMPLES.check(examples)?;
-    Ok(DryRunPlan {
-        table,
-        candidate,
-        limit,
-        examples: examples as usize,
-    })
+    Ok(DryRunPlan { table, candidate, limit, examples: examples as usize })
 }
 
 /// The bounds of a number in a request.
@@ -150,9 +143,7 @@ const EXAMPLES: Bound = Bound {
 
 impl Bound {
     fn refuse(&self, given: &dyn std::fmt::Display) -> Problem {
-        let Bound {
-            name, means, most, ..
-        } = self;
+        let Bound { name, means, most, .. } = self;
         Problem::bad_request(format_args!("{name} is {given}; it is {means}, 1..={most}"))
     }
 
@@ -177,9 +168,7 @@ fn named(
     let mut text = |key: &str| match body.remove(key) {
         None => Ok(None),
         Some(Value::String(text)) => Ok(Some(text)),
-        Some(other) => Err(Problem::bad_request(format_args!(
-            "{key} is {other}; {SHAPE}"
-        ))),
+        Some(other) => Err(Problem::bad_request(format_args!("{key} is {other}; {SHAPE}"))),
     };
     let (name, digest) = (text("reconciler")?, text("digest")?);
     if let Some(key) = body.keys().next() {
@@ -193,12 +182,10 @@ fn named(
         .map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?;
     let found: Option<&ModuleInfo> = match (&name, digest) {
         (None, None) => return Err(Problem::bad_request(SHAPE)),
-        (Some(name), digest) => catalog
-            .reconciler(name)
-            .and_then(|known| known.module(digest.unwrap_or(known.current))),
-        (None, Some(digest)) => catalog
-            .reconcilers()
-            .find_map(|(_, known)| known.module(digest)),
+        (Some(name), digest) => {
+            catalog.reconciler(name).and_then(|known| known.module(digest.unwrap_or(known.current)))
+        }
+        (None, Some(digest)) => catalog.reconcilers().find_map(|(_, known)| known.module(digest)),
     };
     let info = found.cloned().ok_or_else(Problem::no_such_reconciler)?;
     Ok((Candidate::Known(info), limit, examples))
@@ -232,10 +219,7 @@ fn progress_line(progress: Progress, limit_hint: &str) -> Bytes {
 
 /// Sends the progress until the dry run is done or the client has gone.
 async fn tell(service: Arc<Node>, running: Running, lines: mpsc::Sender<Bytes>) {
-    let Running {
-        mut progress,
-        mut report,
-    } = running;
+    let Running { mut progress, mut report } = running;
     let done = loop {
         let now = *progress.borrow_and_update();
         let stage = if now.checking_laws { "laws" } else { "folding" };
@@ -293,10 +277,7 @@ fn shown(value: &Shown, content_type: &str) -> Map<String, Value> {
 fn result(result: &ShownResult) -> Value {
     let bare = |outcome: &str| json!({ "outcome": outcome });
     match result {
-        ShownResult::Value {
-            value,
-            content_type,
-        } => {
+        ShownResult::Value { value, content_type } => {
             let mut document = shown(value, content_type);
             document.insert("outcome".into(), json!("value"));
             Value::Object(document)

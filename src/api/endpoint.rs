@@ -116,10 +116,7 @@ impl Endpoint {
             (About::Items, READ) => "; one item is written at its own path",
             _ => "",
         };
-        Err(Problem::method_not_allowed(
-            allow,
-            format_args!("this path takes {allow}{hint}"),
-        ))
+        Err(Problem::method_not_allowed(allow, format_args!("this path takes {allow}{hint}")))
     }
 }
 

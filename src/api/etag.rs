@@ -25,11 +25,9 @@ impl EntityTag {
         // The module of a data type renders its view even when nothing was folded.
         let made_by = match &value.folded_by {
             Some((_, digest)) => Some(*digest),
-            None => table
-                .module
-                .as_ref()
-                .map(|module| module.digest)
-                .filter(|_| table.is_data_type()),
+            None => {
+                table.module.as_ref().map(|module| module.digest).filter(|_| table.is_data_type())
+            }
         };
         Self::new(&value.hash.0, made_by, "")
     }
@@ -50,9 +48,7 @@ impl EntityTag {
 
     /// The version that this text names, if it is a tag of this item; with or without its quotes.
     pub fn version_in(key: &ItemKey, text: &[u8]) -> Option<Version> {
-        let unquoted = text
-            .strip_prefix(b"\"")
-            .and_then(|text| text.strip_suffix(b"\""));
+        let unquoted = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
         let digits = unquoted.unwrap_or(text).get(16..)?;
         let version = u64::from_str_radix(std::str::from_utf8(digits).ok()?, 16).ok()?;
         let version = Version(version);

@@ -74,10 +74,7 @@ pub fn of_write<'a>(
             "Kinfold-Expires is a header of answers; a write says ?expires=30d",
         ));
     }
-    query
-        .get(EXPIRES)
-        .map(|text| checked(service, text))
-        .transpose()
+    query.get(EXPIRES).map(|text| checked(service, text)).transpose()
 }
 
 /// Reads an end from a text, if every node knows what that means.
@@ -134,10 +131,7 @@ mod tests {
             "99999999999999999999d",
         ] {
             let refused = of_text(text, NOW_US).expect_err(text);
-            assert!(
-                format!("{refused:?}").contains("30d"),
-                "{text}: {refused:?}"
-            );
+            assert!(format!("{refused:?}").contains("30d"), "{text}: {refused:?}");
         }
     }
 }

@@ -33,11 +33,7 @@ impl Names {
     /// The names of all members, and of former ones.
     pub fn of_cluster(service: &Node) -> Self {
         let members = service.cluster_view().members.into_iter();
-        Names(
-            members
-                .map(|member| (NodeId::of(&member.node), member.node))
-                .collect(),
-        )
+        Names(members.map(|member| (NodeId::of(&member.node), member.node)).collect())
     }
 
     /// The name of a node, or its id if the name is no longer known.
@@ -72,11 +68,7 @@ fn hash(version: &Version) -> Option<String> {
 }
 
 fn plural(count: usize, one: &str) -> String {
-    if count == 1 {
-        format!("1 {one}")
-    } else {
-        format!("{count} {one}s")
-    }
+    if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
 }
 
 /// The answer that a plain GET would have got: status, code, detail.
@@ -120,15 +112,10 @@ fn outcome(explanation: &Explanation) -> &'static str {
 fn story(explanation: &Explanation, reason: Option<&str>, names: &Names) -> String {
     let told = |witness: &&Witness| matches!(witness.saw, Saw::Nothing | Saw::State { .. });
     let answered = explanation.witnesses.iter().filter(told).count();
-    let asked = format!(
-        "{answered} of the {} asked",
-        plural(explanation.witnesses.len(), "replica")
-    );
-    let mut writers: Vec<String> = explanation
-        .set
-        .siblings()
-        .map(|(dot, _)| names.of(dot.actor.node))
-        .collect();
+    let asked =
+        format!("{answered} of the {} asked", plural(explanation.witnesses.len(), "replica"));
+    let mut writers: Vec<String> =
+        explanation.set.siblings().map(|(dot, _)| names.of(dot.actor.node)).collect();
     writers.sort();
     writers.dedup();
     let siblings = format!(
@@ -227,9 +214,7 @@ pub fn represent(
         NodeResponse::Value(value) => {
             let (shown, is_base64) = value_as_json(&value.value, &value.content_type);
             // A JSON value keeps its exact digits.
-            let exact = std::str::from_utf8(&value.value)
-                .ok()
-                .filter(|_| !is_base64);
+            let exact = std::str::from_utf8(&value.value).ok().filter(|_| !is_base64);
             let exact = exact.and_then(|text| RawValue::from_string(text.trim().to_owned()).ok());
             let shown = exact.or_else(|| to_raw_value(&shown).ok());
             (shown, is_base64, Some(value.content_type.clone()))
@@ -250,11 +235,8 @@ pub fn represent(
         .module
         .as_ref()
         .map(|(name, digest)| json!({ "name": name, "digest": digest.to_string() }));
-    let replicas: Vec<Value> = explanation
-        .witnesses
-        .iter()
-        .map(|one| witness(&names, one))
-        .collect();
+    let replicas: Vec<Value> =
+        explanation.witnesses.iter().map(|one| witness(&names, one)).collect();
     let context =
         (!explanation.set.is_empty()).then(|| token::of_read(key, explanation.set.context()));
     let document = json!({

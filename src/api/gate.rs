@@ -84,9 +84,7 @@ pub struct Pass<'a> {
 
 impl Drop for Pass<'_> {
     fn drop(&mut self) {
-        self.gate
-            .requests
-            .fetch_sub(self.requests, Ordering::Relaxed);
+        self.gate.requests.fetch_sub(self.requests, Ordering::Relaxed);
         self.gate.bytes.fetch_sub(self.bytes, Ordering::Relaxed);
         self.gate.tell_of_room();
     }
@@ -107,8 +105,7 @@ impl AsRef<[u8]> for Held {
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.count
-            .fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
+        self.count.fetch_sub(self.bytes.len() as u64, Ordering::Relaxed);
         self.room.notify_last();
     }
 }
@@ -129,10 +126,7 @@ impl Gate {
 
     /// The gate for background work: backups, restores, and lists in the background.
     pub fn of_upkeep() -> Self {
-        Gate {
-            max_requests: UPKEEP_REQUESTS,
-            ..Gate::new(1)
-        }
+        Gate { max_requests: UPKEEP_REQUESTS, ..Gate::new(1) }
     }
 
     /// Whether the next request would probably be refused.
@@ -155,12 +149,7 @@ impl Gate {
     /// Lets a request in, or refuses it for lack of room.
     pub fn enter(&self) -> Result<Pass<'_>, Problem> {
         let before = self.requests.fetch_add(1, Ordering::Relaxed);
-        let pass = Pass {
-            gate: self,
-            requests: 1,
-            bytes: 0,
-            room: Room::default(),
-        };
+        let pass = Pass { gate: self, requests: 1, bytes: 0, room: Room::default() };
         if before >= self.max_requests {
             return Err(self.refuse(
                 "this node carries out as many requests as it can; try again after a moment, or \
@@ -214,11 +203,7 @@ impl Gate {
             return bytes;
         }
         self.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
-        Bytes::from_owner(Held {
-            bytes,
-            count: self.bytes.clone(),
-            room: self.room.clone(),
-        })
+        Bytes::from_owner(Held { bytes, count: self.bytes.clone(), room: self.room.clone() })
     }
 }
 
@@ -268,9 +253,7 @@ impl Pass<'_> {
 
     /// Gives the room of a request back while that waits for something else than this node's work.
     pub fn rest(&mut self) {
-        self.gate
-            .requests
-            .fetch_sub(self.requests, Ordering::Relaxed);
+        self.gate.requests.fetch_sub(self.requests, Ordering::Relaxed);
         self.requests = 0;
         self.gate.tell_of_room();
     }
@@ -321,12 +304,7 @@ mod tests {
         let more = first.admit_requests(MIN_ITEM_REQUESTS).await;
         more.expect("it was let in");
         assert!(gate.is_full());
-        let mut second = Pass {
-            gate: &gate,
-            requests: 0,
-            bytes: 0,
-            room: Room::default(),
-        };
+        let mut second = Pass { gate: &gate, requests: 0, bytes: 0, room: Room::default() };
         let mut waiting = std::pin::pin!(second.admit_requests(5));
         tokio::select! {
             biased;

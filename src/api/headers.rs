@@ -203,18 +203,12 @@ pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<()
     };
     let essence = given.split(';').next().unwrap_or_default().trim();
     let known = expected.iter().chain(&UNTOLD);
-    if known
-        .into_iter()
-        .any(|one| one.eq_ignore_ascii_case(essence))
-    {
+    if known.into_iter().any(|one| one.eq_ignore_ascii_case(essence)) {
         return Ok(());
     }
     Err(Problem::new(
         Code::UnsupportedMediaType,
-        format_args!(
-            "Content-Type is {essence:?}; send {}",
-            expected.join(" or ")
-        ),
+        format_args!("Content-Type is {essence:?}; send {}", expected.join(" or ")),
     ))
 }
 
@@ -250,10 +244,7 @@ mod tests {
             (IDEMPOTENCY_KEY, RequestHeaders::IDEMPOTENCY_KEY),
             (AUTHORIZATION, RequestHeaders::AUTHORIZATION),
             (ORIGIN, RequestHeaders::BROWSER),
-            (
-                HeaderName::from_static("kinfold-contxt"),
-                RequestHeaders::UNKNOWN,
-            ),
+            (HeaderName::from_static("kinfold-contxt"), RequestHeaders::UNKNOWN),
         ];
         let mut all = HeaderMap::new();
         for (name, said) in &heeded {
@@ -262,11 +253,7 @@ mod tests {
             assert_eq!(RequestHeaders::by(&alone), *said, "{name}");
             all.insert(name, value);
         }
-        assert!(
-            heeded
-                .iter()
-                .all(|(_, said)| RequestHeaders::by(&all).has(*said))
-        );
+        assert!(heeded.iter().all(|(_, said)| RequestHeaders::by(&all).has(*said)));
         all.clear();
         all.insert(CONTENT_TYPE, HeaderValue::from_static(JSON));
         all.insert(SIBLINGS, HeaderValue::from_static("1"));

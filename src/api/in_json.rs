@@ -129,9 +129,8 @@ fn conflict(set: &SiblingSet) -> Vec<Sibling<'_>> {
     siblings
         .map(|(dot, version)| {
             let bytes = version.value.as_ref();
-            let (value, value_base64) = bytes
-                .map(|value| split(value, &version.content_type))
-                .unwrap_or_default();
+            let (value, value_base64) =
+                bytes.map(|value| split(value, &version.content_type)).unwrap_or_default();
             Sibling {
                 value,
                 value_base64,
@@ -205,13 +204,7 @@ impl<'a> Item<'a> {
         let (_, partition_key, sort_key) = key.parts();
         let (partition_key, partition_key_base64) = split_key(partition_key);
         let (sort_key, sort_key_base64) = sort_key.map(split_key).unwrap_or_default();
-        Item {
-            partition_key,
-            partition_key_base64,
-            sort_key,
-            sort_key_base64,
-            ..Item::default()
-        }
+        Item { partition_key, partition_key_base64, sort_key, sort_key_base64, ..Item::default() }
     }
 
     /// An item of a strict table, with its token.
@@ -238,10 +231,7 @@ impl<'a> Item<'a> {
         shown: Option<(&'a Bytes, &'a str)>,
     ) -> Self {
         let mut item = match shown {
-            None => Item {
-                status: Some(204),
-                ..Item::default()
-            },
+            None => Item { status: Some(204), ..Item::default() },
             Some((bytes, content_type)) => {
                 let (value, value_base64) = split(bytes, content_type);
                 Item {
@@ -373,9 +363,9 @@ pub fn bytes_of<'a>(
         (None, None) => Ok(None),
         (Some(text), None) => Ok(Some(Cow::Borrowed(text.as_bytes()))),
         (None, Some(base64)) => Ok(Some(Cow::Owned(decode(&format!("{name}_base64"), base64)?))),
-        (Some(_), Some(_)) => Err(format!(
-            "{name} and {name}_base64 are both given; send one of them"
-        )),
+        (Some(_), Some(_)) => {
+            Err(format!("{name} and {name}_base64 are both given; send one of them"))
+        }
     }
 }
 
@@ -397,14 +387,10 @@ pub fn value_in(
     base64: Option<&str>,
     content_type: Option<&str>,
 ) -> Result<(Bytes, String), String> {
-    let content_type = content_type
-        .map(str::trim)
-        .filter(|given| !given.is_empty());
+    let content_type = content_type.map(str::trim).filter(|given| !given.is_empty());
     if let Some(given) = content_type {
         if given.len() > MAX_CONTENT_TYPE_BYTES {
-            return Err(format!(
-                "content_type is longer than {MAX_CONTENT_TYPE_BYTES} bytes"
-            ));
+            return Err(format!("content_type is longer than {MAX_CONTENT_TYPE_BYTES} bytes"));
         }
         if !given.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
             return Err("content_type is not visible ASCII".to_owned());
@@ -415,16 +401,11 @@ pub fn value_in(
             return Err("value and value_base64 are both given; send one of them".to_owned());
         }
         (None, None) => {
-            return Err(
-                "a put has a value: any JSON as value, or bytes as value_base64".to_owned(),
-            );
+            return Err("a put has a value: any JSON as value, or bytes as value_base64".to_owned());
         }
         (None, Some(base64)) => {
             let bytes = decode("value_base64", base64)?;
-            return Ok((
-                bytes.into(),
-                content_type.unwrap_or(OCTET_STREAM).to_owned(),
-            ));
+            return Ok((bytes.into(), content_type.unwrap_or(OCTET_STREAM).to_owned()));
         }
         (Some(json), None) if content_type.is_none_or(is_json) => {
             Bytes::copy_from_slice(json.get().as_bytes())
@@ -463,11 +444,7 @@ mod tests {
 
     fn show(bytes: &[u8], content_type: &str) -> Vec<u8> {
         let (value, value_base64) = split(bytes, content_type);
-        let item = Item {
-            value,
-            value_base64,
-            ..Item::default()
-        };
+        let item = Item { value, value_base64, ..Item::default() };
         write(&item, 1)
     }
 
@@ -518,10 +495,8 @@ mod tests {
 
     #[test]
     fn digits_stay_as_they_were_written() {
-        let shown = show(
-            b" {\"a\" : 1.10, \"b\":123456789012345678901234567890,\n\"c\":1e999}\n",
-            JSON,
-        );
+        let shown =
+            show(b" {\"a\" : 1.10, \"b\":123456789012345678901234567890,\n\"c\":1e999}\n", JSON);
         let text = String::from_utf8(shown).unwrap();
         let expected =
             "{\"value\":{\"a\" : 1.10, \"b\":123456789012345678901234567890, \"c\":1e999}}";
@@ -546,14 +521,8 @@ mod tests {
 
     #[test]
     fn a_key_is_given_once_as_text_or_in_base64() {
-        assert_eq!(
-            bytes_of("k", Some("a"), None),
-            Ok(Some(Cow::Borrowed(&b"a"[..])))
-        );
-        assert_eq!(
-            bytes_of("k", None, Some("/w==")),
-            Ok(Some(Cow::Borrowed(&[255][..])))
-        );
+        assert_eq!(bytes_of("k", Some("a"), None), Ok(Some(Cow::Borrowed(&b"a"[..]))));
+        assert_eq!(bytes_of("k", None, Some("/w==")), Ok(Some(Cow::Borrowed(&[255][..]))));
         assert_eq!(bytes_of("k", None, None), Ok(None));
         assert!(bytes_of("k", Some("a"), Some("/w==")).is_err());
         assert!(bytes_of("k", None, Some("_w==")).is_err());
@@ -563,10 +532,7 @@ mod tests {
     fn lines_of_base64_are_joined() {
         let wrapped = "AAEC\r\nAwQ=\n";
         let (bytes, content_type) = value_in(None, Some(wrapped), None).unwrap();
-        assert_eq!(
-            (&bytes[..], &*content_type),
-            (&[0, 1, 2, 3, 4][..], OCTET_STREAM)
-        );
+        assert_eq!((&bytes[..], &*content_type), (&[0, 1, 2, 3, 4][..], OCTET_STREAM));
         let null = serde_json::from_str("null").unwrap();
         let (bytes, content_type) = value_in(Some(null), None, None).unwrap();
         assert_eq!((&bytes[..], &*content_type), (&b"null"[..], JSON));

@@ -111,15 +111,12 @@ async fn handle(
             index.name
         );
         let problem = Problem::new(Code::IndexBuilding, detail);
-        let problem = problem.with_member(
-            "percent",
-            json!(100 * u64::from(built) / u64::from(all.max(1))),
-        );
+        let problem =
+            problem.with_member("percent", json!(100 * u64::from(built) / u64::from(all.max(1))));
         return Err(problem.with(RETRY_AFTER, HeaderValue::from_static("1")));
     }
     let standing = call.caller.standing(&table.name, None);
-    list.answer(service, gate, (call.caller, standing), streams)
-        .await
+    list.answer(service, gate, (call.caller, standing), streams).await
 }
 
 fn index(table: &Table, segment: &str) -> Result<Index, Problem> {
@@ -131,10 +128,7 @@ fn index(table: &Table, segment: &str) -> Result<Index, Problem> {
             false => format!("it has {}", names.join(", ")),
         };
         let (table, name) = (&table.name, path::shorten(&name));
-        Problem::new(
-            Code::NoSuchIndex,
-            format_args!("{table} has no index {name:?}; {known}"),
-        )
+        Problem::new(Code::NoSuchIndex, format_args!("{table} has no index {name:?}; {known}"))
     })
 }
 
@@ -180,10 +174,7 @@ fn lookup(index: &Index, value: Option<&str>, query: &Query) -> Result<Lookup, P
     } else {
         return Ok(lookup);
     };
-    Err(Problem::bad_request(format_args!(
-        "the index {} {mistake}",
-        index.name
-    )))
+    Err(Problem::bad_request(format_args!("the index {} {mistake}", index.name)))
 }
 
 /// Where the entries of a lookup are.
@@ -202,11 +193,5 @@ fn extent(
     let bounds = [range.from(), range.until().unwrap_or_default()];
     let mut words = bounds.map(<[u8]>::to_vec).to_vec();
     words.push(vec![u8::from(query.flag("reverse")?)]);
-    Ok(Extent {
-        first: partition,
-        last: partition,
-        range,
-        words,
-        index: Some(index),
-    })
+    Ok(Extent { first: partition, last: partition, range, words, index: Some(index) })
 }

@@ -236,11 +236,7 @@ async fn get(
     }
     let mut quorum = Quorum::of(&query, &target.table.definition)?;
     refuse_preconditions(said, &parts.headers, &[IF_MATCH, IF_UNMODIFIED_SINCE])?;
-    let ask = if explains {
-        Ask::Explain
-    } else {
-        Ask::Get { raw }
-    };
+    let ask = if explains { Ask::Explain } else { Ask::Get { raw } };
     target.find_room(service, pass, &mut quorum).await?;
     let told = target.ask(service, quorum, ask).await;
     let unknown = room::weight(&told);
@@ -271,9 +267,8 @@ async fn put(
     let expires = expires::of_write(service, &query, &parts.headers)?;
     refuse_conditional_write(said, &parts.headers)?;
     taking::values(&target.table)?;
-    let content_type: Arc<str> = headers::request_content_type(&parts.headers)?
-        .unwrap_or(headers::OCTET_STREAM)
-        .into();
+    let content_type: Arc<str> =
+        headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
     refuse_partial_content(said, &parts.headers)?;
     let client = token::of_request(said, &parts.headers, &target.key)?.unwrap_or_default();
     let representation = prefers_representation(said, &parts.headers) && target.may_read(call);
@@ -308,10 +303,9 @@ async fn put(
     let applied = representation && !matches!(told, NodeResponse::Written { .. });
     let mut response = represent(target, said, &parts.headers, told, Done::Written)?;
     if applied {
-        response.headers_mut().insert(
-            headers::PREFERENCE_APPLIED,
-            HeaderValue::from_static("return=representation"),
-        );
+        response
+            .headers_mut()
+            .insert(headers::PREFERENCE_APPLIED, HeaderValue::from_static("return=representation"));
     }
     Ok(response)
 }
@@ -378,15 +372,13 @@ async fn operate(
 /// The answer to a write for a client that may not read the item.
 pub fn without_view(told: NodeResponse) -> NodeResponse {
     match told {
-        NodeResponse::Value(value) => NodeResponse::Written {
-            context: value.context,
-        },
-        NodeResponse::Siblings { set, .. } => NodeResponse::Written {
-            context: set.context().clone(),
-        },
-        NodeResponse::Absent { context } => NodeResponse::Written {
-            context: context.unwrap_or_default(),
-        },
+        NodeResponse::Value(value) => NodeResponse::Written { context: value.context },
+        NodeResponse::Siblings { set, .. } => {
+            NodeResponse::Written { context: set.context().clone() }
+        }
+        NodeResponse::Absent { context } => {
+            NodeResponse::Written { context: context.unwrap_or_default() }
+        }
         told => told,
     }
 }
@@ -473,10 +465,7 @@ fn represent_value(
     headers::tag(fields, etag.header());
     fields.insert(headers::SIBLINGS, headers::count(value.siblings as usize));
     if let Some((name, digest)) = &value.folded_by {
-        fields.insert(
-            headers::RECONCILER,
-            headers::text(&format!("{name}@{digest}")),
-        );
+        fields.insert(headers::RECONCILER, headers::text(&format!("{name}@{digest}")));
     }
     if let Some(ends_us) = value.ends_us {
         fields.insert(headers::EXPIRES, headers::text(&rfc3339(ends_us)));

@@ -254,8 +254,7 @@ impl Drop for Finish<'_> {
         // A client that went away is counted under nginx's number for it.
         let (status, code) = self.outcome.unwrap_or((499, "client_gone"));
         let seconds = self.begun.elapsed_ns() as f64 / 1e9;
-        self.metrics
-            .request_finished(self.kind, status, code, seconds);
+        self.metrics.request_finished(self.kind, status, code, seconds);
     }
 }
 
@@ -308,9 +307,7 @@ impl Api {
             peer,
             dynamodb: None,
             ids: RequestIds::new(id_prefix),
-            gate: Arc::new(Gate::new(
-                std::thread::available_parallelism().map_or(1, usize::from),
-            )),
+            gate: Arc::new(Gate::new(std::thread::available_parallelism().map_or(1, usize::from))),
             upkeep: Arc::new(Gate::of_upkeep()),
             guard: Guard::default(),
             idle_timeout: IDLE_TIMEOUT,
@@ -369,23 +366,14 @@ impl Api {
         };
         let is_about = |about| endpoint.is_some_and(|endpoint| endpoint.about == about);
         self.metrics.request_started();
-        let mut finish = Finish {
-            metrics: &self.metrics,
-            kind,
-            begun: Stopwatch::start(),
-            outcome: None,
-        };
+        let mut finish =
+            Finish { metrics: &self.metrics, kind, begun: Stopwatch::start(), outcome: None };
         let is_early = self.guard.mode == Mode::Enforce
             && is_about(About::Items)
             && !self.guard.is_settled(&self.service, &*self.clock)
             && !Box::pin(self.guard.settle(&self.service, &*self.clock)).await;
-        let caller = self.guard.identify(
-            said,
-            &parts.headers,
-            &self.service,
-            &self.metrics,
-            &*self.clock,
-        );
+        let caller =
+            self.guard.identify(said, &parts.headers, &self.service, &self.metrics, &*self.clock);
         let caller = caller.at(from).or_early(is_early);
         let Admission { site, answer } = self.admit(&caller, said, &parts, found.as_ref());
         let mut response = match (answer, &found) {
@@ -395,8 +383,7 @@ impl Api {
             }
             (None, Some((_, captured))) if is_item && span.is_none() => {
                 let kind = &mut finish.kind;
-                self.answer_item(captured, &parts, said, body, &caller, kind)
-                    .await
+                self.answer_item(captured, &parts, said, body, &caller, kind).await
             }
             // This is boxed: the future of all other handlers is large, and would be moved about
             // with each request for an item.
@@ -407,10 +394,7 @@ impl Api {
             }
         };
         let status = response.status();
-        let code = response
-            .extensions()
-            .get::<ProblemCode>()
-            .map_or("", |code| code.0);
+        let code = response.extensions().get::<ProblemCode>().map_or("", |code| code.0);
         finish.outcome = Some((status.as_u16(), code));
         span.in_scope(|| {
             // A probe that finds a starting node not ready is not logged. Nor is a peer that
@@ -455,9 +439,7 @@ impl Api {
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if said.has(RequestHeaders::UNKNOWN) && !is_peer {
             self.tell_unknown_header(&parts);
-            response
-                .headers_mut()
-                .insert(headers::WARNING, UNKNOWN_HEADER);
+            response.headers_mut().insert(headers::WARNING, UNKNOWN_HEADER);
         }
         let fields = response.headers_mut();
         fields.insert(headers::REQUEST_ID, id);
@@ -493,10 +475,7 @@ impl Api {
         let site = match self.guard.browsers.check(said, parts, now_ms) {
             Ok(site) => site,
             Err(problem) => {
-                return Admission {
-                    site: None,
-                    answer: refuse(problem),
-                };
+                return Admission { site: None, answer: refuse(problem) };
             }
         };
         if site.is_some() && browsers::is_preflight(parts) {
@@ -507,10 +486,7 @@ impl Api {
             Some((endpoint, captured)) => endpoint.right.check(caller, &parts.method, captured),
             None => caller.is_known(),
         };
-        Admission {
-            site,
-            answer: allowed.err().and_then(refuse),
-        }
+        Admission { site, answer: allowed.err().and_then(refuse) }
     }
 
     /// Answers a request on a connection for which there is no room: peers and health checks are
@@ -529,9 +505,7 @@ impl Api {
                 self.refuse(request, kind)
             }
         };
-        response
-            .headers_mut()
-            .insert(CONNECTION, HeaderValue::from_static("close"));
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         response
     }
 
@@ -585,8 +559,6 @@ fn json(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> 
     text.push('\n');
     let mut response = Response::new(Full::new(Bytes::from(text)));
     *response.status_mut() = status;
-    response
-        .headers_mut()
-        .insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }

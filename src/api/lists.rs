@@ -69,13 +69,7 @@ impl Endpoint {
         metric: "list",
         handler: Handler::Call(|api, names, call| {
             let gate = api.gate_of_list(call.parts);
-            Box::pin(of_table(
-                &api.service,
-                gate,
-                names[0],
-                call.parts,
-                call.caller,
-            ))
+            Box::pin(of_table(&api.service, gate, names[0], call.parts, call.caller))
         }),
         paths: &[(
             "/v1/tables/{table}/items",
@@ -197,8 +191,7 @@ pub async fn answer(
     let standing = caller.standing(&table.name, partition_key.as_deref());
     let list = List::new(service, table, partition_key, parts, streams);
     let list = list.map_err(|problem| unless_early(service, problem))?;
-    list.answer(service, gate, (caller, standing), streams)
-        .await
+    list.answer(service, gate, (caller, standing), streams).await
 }
 
 /// Whether the client wants all items as lines, or one page.
@@ -209,16 +202,8 @@ pub fn streams(parts: &Parts) -> Result<bool, Problem> {
 
 /// Reads the parameters that all lists take, and these.
 pub fn query(parts: &Parts, more: &[&str]) -> Result<Query, Problem> {
-    const OF_ALL: [&str; 8] = [
-        "limit",
-        "cursor",
-        "keys_only",
-        "siblings",
-        "r",
-        "quorum",
-        "timeout_ms",
-        "background",
-    ];
+    const OF_ALL: [&str; 8] =
+        ["limit", "cursor", "keys_only", "siblings", "r", "quorum", "timeout_ms", "background"];
     Query::parse(parts.uri.query(), &[&OF_ALL, more].concat())
 }
 
@@ -248,13 +233,7 @@ impl Extent {
         let mut words = vec![key.to_vec(), sort_keys.prefix];
         words.extend([sort_keys.start, sort_keys.end].map(Option::unwrap_or_default));
         words.push(vec![u8::from(reverse)]);
-        Ok(Extent {
-            first: partition,
-            last: partition,
-            range,
-            words,
-            index: None,
-        })
+        Ok(Extent { first: partition, last: partition, range, words, index: None })
     }
 
     /// The items of a table, or of one of its segments.
@@ -314,10 +293,7 @@ impl List {
         let mut list = List {
             ask: PageAsk {
                 table: table.id,
-                place: Place {
-                    partition: first,
-                    after: None,
-                },
+                place: Place { partition: first, after: None },
                 last: extent.last,
                 range: extent.range,
                 buckets: None,
@@ -403,20 +379,14 @@ impl List {
     fn with_scope<T>(&self, work: impl FnOnce(Scope<'_>) -> T) -> T {
         let words: Vec<&[u8]> = self.words.iter().map(Vec::as_slice).collect();
         let table = self.table.id;
-        work(Scope {
-            table: self.index.as_ref().map_or(table, |_| hidden(table)),
-            words: &words,
-        })
+        work(Scope { table: self.index.as_ref().map_or(table, |_| hidden(table)), words: &words })
     }
 
     /// The place of a cursor. It must lie within the list, even if a client made the cursor itself.
     fn place(&self, cursor: &str, first: Partition) -> Result<Place, Problem> {
         let place = self.with_scope(|scope| scope.read(cursor))?;
         let is_inside = (first..=self.ask.last).contains(&place.partition)
-            && place
-                .after
-                .as_ref()
-                .is_none_or(|key| self.ask.range.contains(key));
+            && place.after.as_ref().is_none_or(|key| self.ask.range.contains(key));
         if !is_inside {
             return Err(super::cursor::invalid());
         }
@@ -466,15 +436,13 @@ fn limit(query: &Query, streams: bool) -> Result<(u32, Option<u64>), Problem> {
         return Ok((if streams { MAX_LIMIT } else { DEFAULT_LIMIT }, None));
     };
     let most = if streams { u64::MAX } else { MAX_LIMIT.into() };
-    let limit = number(text)
-        .filter(|limit| (1..=most).contains(limit))
-        .ok_or_else(|| {
-            Problem::bad_request(format_args!(
-                "limit is {:?}; a page holds 1..={MAX_LIMIT} items. The cursor leads on, and \
+    let limit = number(text).filter(|limit| (1..=most).contains(limit)).ok_or_else(|| {
+        Problem::bad_request(format_args!(
+            "limit is {:?}; a page holds 1..={MAX_LIMIT} items. The cursor leads on, and \
                  Accept: {NDJSON} gives any number",
-                path::shorten(text)
-            ))
-        })?;
+            path::shorten(text)
+        ))
+    })?;
     Ok((limit.min(MAX_LIMIT.into()) as u32, Some(limit)))
 }
 

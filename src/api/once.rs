@@ -50,9 +50,7 @@ pub fn of_text(
 /// The key without its quotes.
 pub fn bare(key: &[u8]) -> Result<&[u8], Problem> {
     let key = key.trim_ascii();
-    let unquoted = key
-        .strip_prefix(b"\"")
-        .and_then(|key| key.strip_suffix(b"\""));
+    let unquoted = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\""));
     let key = unquoted.unwrap_or(key);
     if !(1..=MAX_KEY_BYTES).contains(&key.len()) {
         return Err(Problem::bad_request(format_args!(
@@ -82,13 +80,7 @@ mod tests {
             headers.append(headers::IDEMPOTENCY_KEY, HeaderValue::from_static(value));
         }
         let item = ItemKey::new(TableId(1), b"a", None);
-        of_request(
-            RequestHeaders::by(&headers),
-            &headers,
-            &item,
-            &[body.as_bytes()],
-            None,
-        )
+        of_request(RequestHeaders::by(&headers), &headers, &item, &[body.as_bytes()], None)
     }
 
     #[test]

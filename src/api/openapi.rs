@@ -91,9 +91,7 @@ pub fn document() -> Value {
         }
     }
     for table in ["Table", "TableWithWarnings"] {
-        let settings = SETTINGS
-            .iter()
-            .map(|one| (one.name.to_owned(), schema(one)));
+        let settings = SETTINGS.iter().map(|one| (one.name.to_owned(), schema(one)));
         let properties = &mut document["components"]["schemas"][table]["properties"];
         let properties = properties.as_object_mut();
         properties.expect("an object").extend(settings);
@@ -165,9 +163,7 @@ fn full(key: &str, short: Value) -> Value {
         ("properties", Value::Object(properties)) => each(properties, |_, schema| full("", schema)),
         ("headers", Value::Array(names)) => {
             let names = names.iter().filter_map(Value::as_str);
-            names
-                .map(|name| (name.to_owned(), component("headers", name)))
-                .collect()
+            names.map(|name| (name.to_owned(), component("headers", name))).collect()
         }
         ("parameters", Value::Array(all)) => {
             let all = all.into_iter().map(|parameter| match parameter {

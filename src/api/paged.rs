@@ -107,10 +107,7 @@ impl Stream {
     /// Does the same with lines that may have room of their own.
     pub async fn send_in(&self, lines: Bytes, items: usize, room: Room) -> bool {
         if let Err(problem) = self.standing.check(&self.service) {
-            self.end(format_args!(
-                "the key does not hold any more: {:?}",
-                problem.code()
-            ));
+            self.end(format_args!("the key does not hold any more: {:?}", problem.code()));
             return false;
         }
         let used = usage::of_page(items, lines.len());

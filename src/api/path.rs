@@ -58,11 +58,7 @@ pub fn segments(path: &str) -> Segments<'_> {
         rest = slash.map(|slash| &text[slash + 1..]);
         end += 1;
     }
-    Segments {
-        first,
-        begin: 0,
-        end,
-    }
+    Segments { first, begin: 0, end }
 }
 
 /// The decoded bytes of a segment, or of a part of a query. They are borrowed if nothing was
@@ -85,8 +81,7 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
             continue;
         }
         let digit = |byte: Option<u8>| {
-            byte.and_then(|byte| char::from(byte).to_digit(16))
-                .ok_or_else(malformed)
+            byte.and_then(|byte| char::from(byte).to_digit(16)).ok_or_else(malformed)
         };
         let (high, low) = (digit(rest.next())?, digit(rest.next())?);
         bytes.push((high * 16 + low) as u8);
@@ -142,10 +137,7 @@ fn check_key(key: &[u8], what: &str, max_bytes: usize) -> Result<(), Problem> {
     if key.len() > max_bytes {
         return Err(Problem::new(
             Code::TooLarge,
-            format_args!(
-                "the {what} has {} bytes; at most {max_bytes} are taken",
-                key.len()
-            ),
+            format_args!("the {what} has {} bytes; at most {max_bytes} are taken", key.len()),
         ));
     }
     Ok(())

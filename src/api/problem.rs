@@ -100,56 +100,38 @@ impl Code {
         use StatusCode as S;
         match self {
             Code::BadRequest => (S::BAD_REQUEST, "bad_request", "The request is wrong"),
-            Code::InvalidContext => (
-                S::BAD_REQUEST,
-                "invalid_context",
-                "The context token is not one for this item",
-            ),
-            Code::InvalidQuorum => (
-                S::BAD_REQUEST,
-                "invalid_quorum",
-                "The quorum cannot be had in this table",
-            ),
-            Code::InvalidCursor => (
-                S::BAD_REQUEST,
-                "invalid_cursor",
-                "The cursor is not one of this list",
-            ),
-            Code::CursorExpired => (
-                S::GONE,
-                "cursor_expired",
-                "What follows the cursor is not kept any more",
-            ),
+            Code::InvalidContext => {
+                (S::BAD_REQUEST, "invalid_context", "The context token is not one for this item")
+            }
+            Code::InvalidQuorum => {
+                (S::BAD_REQUEST, "invalid_quorum", "The quorum cannot be had in this table")
+            }
+            Code::InvalidCursor => {
+                (S::BAD_REQUEST, "invalid_cursor", "The cursor is not one of this list")
+            }
+            Code::CursorExpired => {
+                (S::GONE, "cursor_expired", "What follows the cursor is not kept any more")
+            }
             Code::NoSuchIndex => (S::NOT_FOUND, "no_such_index", "The table has no such index"),
-            Code::IndexBuilding => (
-                S::SERVICE_UNAVAILABLE,
-                "index_building",
-                "The index is not complete yet",
-            ),
-            Code::NoChangesKept => (
-                S::CONFLICT,
-                "no_changes_kept",
-                "The table does not keep which items changed",
-            ),
-            Code::BadOperation => (
-                S::BAD_REQUEST,
-                "bad_operation",
-                "The reconciler refuses the operation",
-            ),
+            Code::IndexBuilding => {
+                (S::SERVICE_UNAVAILABLE, "index_building", "The index is not complete yet")
+            }
+            Code::NoChangesKept => {
+                (S::CONFLICT, "no_changes_kept", "The table does not keep which items changed")
+            }
+            Code::BadOperation => {
+                (S::BAD_REQUEST, "bad_operation", "The reconciler refuses the operation")
+            }
             Code::Unauthenticated => (S::UNAUTHORIZED, "unauthenticated", "A key is needed"),
             Code::Expired => (S::UNAUTHORIZED, "expired", "The key has expired"),
             Code::Revoked => (S::UNAUTHORIZED, "revoked", "The key was revoked"),
             Code::Forbidden => (S::FORBIDDEN, "forbidden", "The key does not allow this"),
-            Code::CrossSite => (
-                S::FORBIDDEN,
-                "cross_site",
-                "A page of another site sent the request",
-            ),
-            Code::WrongHost => (
-                S::MISDIRECTED_REQUEST,
-                "wrong_host",
-                "The node is not called this",
-            ),
+            Code::CrossSite => {
+                (S::FORBIDDEN, "cross_site", "A page of another site sent the request")
+            }
+            Code::WrongHost => {
+                (S::MISDIRECTED_REQUEST, "wrong_host", "The node is not called this")
+            }
             Code::NotFound => (S::NOT_FOUND, "not_found", "Nothing is here"),
             Code::NoSuchPath => (S::NOT_FOUND, "no_such_path", "No resource has this path"),
             Code::NoSuchTable => (S::NOT_FOUND, "no_such_table", "No such table"),
@@ -160,89 +142,59 @@ impl Code {
                 "method_not_allowed",
                 "The method does not go with this path",
             ),
-            Code::OperationsOnly => (
-                S::METHOD_NOT_ALLOWED,
-                "operations_only",
-                "The table takes operations, not values",
-            ),
-            Code::NotAcceptable => (
-                S::NOT_ACCEPTABLE,
-                "not_acceptable",
-                "No acceptable representation",
-            ),
-            Code::RequestTimeout => (
-                S::REQUEST_TIMEOUT,
-                "request_timeout",
-                "The request's body did not come in time",
-            ),
+            Code::OperationsOnly => {
+                (S::METHOD_NOT_ALLOWED, "operations_only", "The table takes operations, not values")
+            }
+            Code::NotAcceptable => {
+                (S::NOT_ACCEPTABLE, "not_acceptable", "No acceptable representation")
+            }
+            Code::RequestTimeout => {
+                (S::REQUEST_TIMEOUT, "request_timeout", "The request's body did not come in time")
+            }
             Code::TooManySiblings => (S::CONFLICT, "too_many_siblings", "Too many siblings"),
             Code::OutcomeForgotten => (
                 S::CONFLICT,
                 "outcome_forgotten",
                 "Nobody knows any more what became of the request",
             ),
-            Code::OperationRefused => (
-                S::CONFLICT,
-                "operation_refused",
-                "The item's state does not allow the operation",
-            ),
+            Code::OperationRefused => {
+                (S::CONFLICT, "operation_refused", "The item's state does not allow the operation")
+            }
             Code::StoredBefore => (
                 S::CONFLICT,
                 "stored_before",
                 "The edit was stored before, and its context is not known",
             ),
-            Code::BatchIncomplete => (
-                S::CONFLICT,
-                "batch_incomplete",
-                "Some requests of the batch failed",
-            ),
-            Code::NotStrict => (
-                S::BAD_REQUEST,
-                "not_strict",
-                "Transactions are for strict tables",
-            ),
+            Code::BatchIncomplete => {
+                (S::CONFLICT, "batch_incomplete", "Some requests of the batch failed")
+            }
+            Code::NotStrict => (S::BAD_REQUEST, "not_strict", "Transactions are for strict tables"),
             Code::TransactionRefused => (
                 S::CONFLICT,
                 "transaction_refused",
                 "Something stood in the way of the transaction",
             ),
-            Code::NotDone => (
-                S::FAILED_DEPENDENCY,
-                "not_done",
-                "Another part of the transaction was refused",
-            ),
-            Code::Busy => (
-                S::SERVICE_UNAVAILABLE,
-                "busy",
-                "Other transactions use the items",
-            ),
+            Code::NotDone => {
+                (S::FAILED_DEPENDENCY, "not_done", "Another part of the transaction was refused")
+            }
+            Code::Busy => (S::SERVICE_UNAVAILABLE, "busy", "Other transactions use the items"),
             Code::MemberIsUp => (S::CONFLICT, "member_is_up", "The member is up"),
-            Code::LastMember => (
-                S::CONFLICT,
-                "last_member",
-                "Nobody could take over the node's data",
-            ),
-            Code::ReconcilerInUse => (
-                S::CONFLICT,
-                "reconciler_in_use",
-                "Tables use the reconciler",
-            ),
-            Code::NeedsConfirm => (
-                S::CONFLICT,
-                "needs_confirm",
-                "Clients would not get what they get now",
-            ),
+            Code::LastMember => {
+                (S::CONFLICT, "last_member", "Nobody could take over the node's data")
+            }
+            Code::ReconcilerInUse => {
+                (S::CONFLICT, "reconciler_in_use", "Tables use the reconciler")
+            }
+            Code::NeedsConfirm => {
+                (S::CONFLICT, "needs_confirm", "Clients would not get what they get now")
+            }
             Code::BuiltIn => (S::CONFLICT, "built_in", "The reconciler is built in"),
-            Code::NoEarlierVersion => (
-                S::CONFLICT,
-                "no_earlier_version",
-                "There is nothing to go back to",
-            ),
-            Code::NodesTooOld => (
-                S::CONFLICT,
-                "nodes_too_old",
-                "Nodes of an older release do not know this",
-            ),
+            Code::NoEarlierVersion => {
+                (S::CONFLICT, "no_earlier_version", "There is nothing to go back to")
+            }
+            Code::NodesTooOld => {
+                (S::CONFLICT, "nodes_too_old", "Nodes of an older release do not know this")
+            }
             Code::NoSuchKey => (S::NOT_FOUND, "no_such_key", "No such key"),
             Code::TooManyKeys => (S::CONFLICT, "too_many_keys", "There are too many keys"),
             Code::KeyExists => (S::CONFLICT, "key_exists", "There is or was such a key"),
@@ -257,26 +209,18 @@ impl Code {
                 "answer_too_large",
                 "The item does not fit into the batch's answer",
             ),
-            Code::UnsupportedMediaType => (
-                S::UNSUPPORTED_MEDIA_TYPE,
-                "unsupported_media_type",
-                "Unsupported media type",
-            ),
-            Code::InvalidTable => (
-                S::UNPROCESSABLE_ENTITY,
-                "invalid_table",
-                "The table's definition is refused",
-            ),
-            Code::InvalidModule => (
-                S::UNPROCESSABLE_ENTITY,
-                "invalid_module",
-                "The module is refused",
-            ),
-            Code::LawViolated => (
-                S::UNPROCESSABLE_ENTITY,
-                "law_violated",
-                "The module breaks a law of folding",
-            ),
+            Code::UnsupportedMediaType => {
+                (S::UNSUPPORTED_MEDIA_TYPE, "unsupported_media_type", "Unsupported media type")
+            }
+            Code::InvalidTable => {
+                (S::UNPROCESSABLE_ENTITY, "invalid_table", "The table's definition is refused")
+            }
+            Code::InvalidModule => {
+                (S::UNPROCESSABLE_ENTITY, "invalid_module", "The module is refused")
+            }
+            Code::LawViolated => {
+                (S::UNPROCESSABLE_ENTITY, "law_violated", "The module breaks a law of folding")
+            }
             Code::KeyReused => (
                 S::UNPROCESSABLE_ENTITY,
                 "idempotency_key_reused",
@@ -288,42 +232,26 @@ impl Code {
                 "The table's reconciler or one of its indexes refuses the value",
             ),
             Code::Throttled => (S::TOO_MANY_REQUESTS, "throttled", "The rate is spent"),
-            Code::ReconcileFailed => (
-                S::INTERNAL_SERVER_ERROR,
-                "reconcile_failed",
-                "The reconciler failed",
-            ),
-            Code::StorageFailed => (
-                S::INTERNAL_SERVER_ERROR,
-                "storage_failed",
-                "The store failed",
-            ),
-            Code::QuorumUnmet => (
-                S::SERVICE_UNAVAILABLE,
-                "quorum_unmet",
-                "Too few replicas answered",
-            ),
+            Code::ReconcileFailed => {
+                (S::INTERNAL_SERVER_ERROR, "reconcile_failed", "The reconciler failed")
+            }
+            Code::StorageFailed => (S::INTERNAL_SERVER_ERROR, "storage_failed", "The store failed"),
+            Code::QuorumUnmet => {
+                (S::SERVICE_UNAVAILABLE, "quorum_unmet", "Too few replicas answered")
+            }
             Code::QuorumUnmetOfWrite => (
                 S::GATEWAY_TIMEOUT,
                 "quorum_unmet",
                 "Too few replicas answered, and the write may be stored",
             ),
-            Code::Overloaded => (
-                S::SERVICE_UNAVAILABLE,
-                "overloaded",
-                "The node is overloaded",
-            ),
+            Code::Overloaded => (S::SERVICE_UNAVAILABLE, "overloaded", "The node is overloaded"),
             Code::NotReady => (S::SERVICE_UNAVAILABLE, "not_ready", "The node is not ready"),
-            Code::Moved => (
-                S::SERVICE_UNAVAILABLE,
-                "moved",
-                "Another table has taken this one's place",
-            ),
-            Code::Quarantined => (
-                S::SERVICE_UNAVAILABLE,
-                "quarantined",
-                "The reconciler is quarantined",
-            ),
+            Code::Moved => {
+                (S::SERVICE_UNAVAILABLE, "moved", "Another table has taken this one's place")
+            }
+            Code::Quarantined => {
+                (S::SERVICE_UNAVAILABLE, "quarantined", "The reconciler is quarantined")
+            }
             Code::StorageFull => (S::INSUFFICIENT_STORAGE, "storage_full", "The disk is full"),
         }
     }
@@ -497,15 +425,9 @@ impl Problem {
         let code = ProblemCode(code, missing.map(str::to_owned));
         response.extensions_mut().insert(code);
         let headers = response.headers_mut();
-        headers.insert(
-            CONTENT_TYPE,
-            HeaderValue::from_static("application/problem+json"),
-        );
+        headers.insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         headers.insert(CACHE_CONTROL, super::NO_STORE);
-        if matches!(
-            status,
-            StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS
-        ) {
+        if matches!(status, StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS) {
             headers.insert(RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_SECONDS));
         }
         for (name, value) in self.headers {
@@ -519,10 +441,7 @@ impl From<Refusal> for Problem {
     fn from(refusal: Refusal) -> Self {
         let code = match &refusal {
             Refusal::NoSuchTable => Code::NoSuchTable,
-            Refusal::QuorumUnmet {
-                may_be_stored: true,
-                ..
-            } => Code::QuorumUnmetOfWrite,
+            Refusal::QuorumUnmet { may_be_stored: true, .. } => Code::QuorumUnmetOfWrite,
             Refusal::QuorumUnmet { .. } => Code::QuorumUnmet,
             Refusal::Overloaded | Refusal::StillFolding => Code::Overloaded,
             Refusal::Storage(StoreError::Overloaded) => Code::Overloaded,
@@ -540,19 +459,15 @@ impl From<Refusal> for Problem {
         let problem = Problem::new(code, &refusal);
         match &refusal {
             // A failed commit may still be on the disk.
-            Refusal::QuorumUnmet {
-                may_be_stored: true,
-                ..
-            }
+            Refusal::QuorumUnmet { may_be_stored: true, .. }
             | Refusal::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
                 problem.perhaps_stored()
             }
             Refusal::ReconcileFailed(reason)
             | Refusal::Quarantined(reason)
-            | Refusal::ValueRefused(reason) => problem.with(
-                super::headers::RECONCILE_ERROR,
-                super::headers::text(reason),
-            ),
+            | Refusal::ValueRefused(reason) => {
+                problem.with(super::headers::RECONCILE_ERROR, super::headers::text(reason))
+            }
             _ => problem,
         }
     }

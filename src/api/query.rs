@@ -29,11 +29,7 @@ impl Query {
     /// Parses a query that may only have these parameters.
     pub fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
-        for part in query
-            .unwrap_or_default()
-            .split('&')
-            .filter(|part| !part.is_empty())
-        {
+        for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             let (name, value) = (text(name)?, path::decode(value)?.into_owned());
             if !known.contains(&name.as_str()) {
@@ -61,8 +57,7 @@ impl Query {
 
     /// The value of a parameter.
     pub fn get(&self, name: &str) -> Option<&str> {
-        self.bytes(name)
-            .and_then(|value| std::str::from_utf8(value).ok())
+        self.bytes(name).and_then(|value| std::str::from_utf8(value).ok())
     }
 
     /// The value of a parameter that may be any bytes.
@@ -77,14 +72,12 @@ impl Query {
         let Some(text) = self.get("timeout_ms") else {
             return Ok(default_ms);
         };
-        number(text)
-            .filter(|ms| (1..=MAX_TIMEOUT_MS).contains(ms))
-            .ok_or_else(|| {
-                Problem::bad_request(format_args!(
-                    "timeout_ms is {:?}; it is 1..={MAX_TIMEOUT_MS}",
-                    path::shorten(text)
-                ))
-            })
+        number(text).filter(|ms| (1..=MAX_TIMEOUT_MS).contains(ms)).ok_or_else(|| {
+            Problem::bad_request(format_args!(
+                "timeout_ms is {:?}; it is 1..={MAX_TIMEOUT_MS}",
+                path::shorten(text)
+            ))
+        })
     }
 
     /// A parameter that is `true` or `false`.
@@ -146,17 +139,15 @@ impl Quorum {
                 // elsewhere, all replicas are the safe choice.
                 return Ok(default.resolve(n).unwrap_or(n));
             };
-            quorum_size(text)
-                .and_then(|size| size.resolve(n))
-                .ok_or_else(|| {
-                    Problem::new(
-                        Code::InvalidQuorum,
-                        format_args!(
-                            "{name} is {:?}; in this table it is 1..={n}, quorum or all",
-                            path::shorten(text)
-                        ),
-                    )
-                })
+            quorum_size(text).and_then(|size| size.resolve(n)).ok_or_else(|| {
+                Problem::new(
+                    Code::InvalidQuorum,
+                    format_args!(
+                        "{name} is {:?}; in this table it is 1..={n}, quorum or all",
+                        path::shorten(text)
+                    ),
+                )
+            })
         };
         let strict = match get("quorum") {
             None => table.strict,
@@ -165,18 +156,10 @@ impl Quorum {
             Some(other) => {
                 return Err(Problem::new(
                     Code::InvalidQuorum,
-                    format_args!(
-                        "quorum is {:?}; it is sloppy or strict",
-                        path::shorten(other)
-                    ),
+                    format_args!("quorum is {:?}; it is sloppy or strict", path::shorten(other)),
                 ));
             }
         };
-        Ok(Quorum {
-            r: count("r", table.r)?,
-            w: count("w", table.w)?,
-            strict,
-            timeout_ms,
-        })
+        Ok(Quorum { r: count("r", table.r)?, w: count("w", table.w)?, strict, timeout_ms })
     }
 }

@@ -56,10 +56,7 @@ pub(super) fn laws(lawfulness: &Lawfulness) -> Value {
             "verdict": "built in",
             "text": "compiled into the server, whose tests check its laws",
         }),
-        Lawfulness::Unlawful {
-            law,
-            counterexample,
-        } => json!({
+        Lawfulness::Unlawful { law, counterexample } => json!({
             "verdict": "unlawful",
             "law": law.as_ref(),
             "counterexample": counterexample.as_ref(),
@@ -200,10 +197,7 @@ fn list(service: &Node, call: &Call<'_>) -> Answer {
         .reconcilers()
         .map(|(name, definition)| describe(service, &catalog, &troubles, name, definition))
         .collect();
-    Ok(super::json(
-        StatusCode::OK,
-        &json!({ "reconcilers": reconcilers }),
-    ))
+    Ok(super::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
 }
 
 /// `GET`, `PUT` and `DELETE` of `/v1/reconcilers/{name}`.
@@ -220,9 +214,7 @@ fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["digest"])?;
     let catalog = service.catalog();
     let name = name.ok_or_else(Problem::no_such_reconciler)?;
-    let definition = catalog
-        .reconciler(&name)
-        .ok_or_else(Problem::no_such_reconciler)?;
+    let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
     let digest = match query.get("digest") {
         None => definition.current,
         Some(text) => {
@@ -258,9 +250,7 @@ fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
             ));
         }
     };
-    response
-        .headers_mut()
-        .insert(VARY, HeaderValue::from_static("Accept"));
+    response.headers_mut().insert(VARY, HeaderValue::from_static("Accept"));
     Ok(response)
 }
 
@@ -282,14 +272,9 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let accept_unlawful = accepts_unlawful(&query)?;
     let invalid = |detail: &dyn std::fmt::Display| Problem::new(Code::InvalidModule, detail);
-    let name = name
-        .filter(|name| table_spec::is_name(name))
-        .ok_or_else(|| {
-            invalid(&format_args!(
-                "a reconciler's name has {}",
-                table_spec::NAME_RULE
-            ))
-        })?;
+    let name = name.filter(|name| table_spec::is_name(name)).ok_or_else(|| {
+        invalid(&format_args!("a reconciler's name has {}", table_spec::NAME_RULE))
+    })?;
     if name == table_spec::NO_RECONCILER {
         return Err(invalid(&format_args!(
             "{name:?} is how a table says that it has no reconciler"
@@ -297,9 +282,7 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     }
     let catalog = service.catalog();
     if catalog.reconciler(&name).is_none() && catalog.reconcilers().count() >= MAX_RECONCILERS {
-        return Err(invalid(&format_args!(
-            "there are {MAX_RECONCILERS} reconcilers already"
-        )));
+        return Err(invalid(&format_args!("there are {MAX_RECONCILERS} reconcilers already")));
     }
     headers::require_content_type(&call.parts.headers, &[WASM])?;
     let bytes = call.body.read(MAX_MODULE_BYTES).await?;
@@ -317,16 +300,9 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
         .map_err(|error| dry_run::refused(service, error))?;
     if upload.created {
         let digest = upload.module.digest;
-        tracing::info!(
-            by = call.sender(),
-            "a client uploaded {digest} as reconciler {name}"
-        );
+        tracing::info!(by = call.sender(), "a client uploaded {digest} as reconciler {name}");
     }
-    let status = if upload.created {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
+    let status = if upload.created { StatusCode::CREATED } else { StatusCode::OK };
     let module = &upload.module;
     Ok(super::json(
         status,
@@ -352,8 +328,7 @@ async fn roll_back(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     let digest: Option<Digest> = match body.remove("digest") {
         None | Some(Value::Null) => None,
         Some(Value::String(text)) => Some(
-            text.parse()
-                .map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?,
+            text.parse().map_err(|error| Problem::bad_request(format_args!("digest: {error}")))?,
         ),
         Some(_) => {
             return Err(Problem::bad_request(
@@ -366,19 +341,14 @@ async fn roll_back(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
             "the key {key:?} is not known here; the body is {{\"digest\": \"sha256:…\"}}"
         )));
     }
-    let change = CatalogChange::RollBack {
-        name: name.as_str().into(),
-        digest,
-    };
+    let change = CatalogChange::RollBack { name: name.as_str().into(), digest };
     if query.get("confirm") != Some(name.as_str()) {
         let tried = service.try_change(&change, &name).await;
         tried.map_err(|error| dry_run::refused(service, error))?;
     }
     let applied = tables::publish(service, call, change, timeout_ms).await?;
     let catalog = service.catalog();
-    let definition = catalog
-        .reconciler(&name)
-        .ok_or_else(Problem::no_such_reconciler)?;
+    let definition = catalog.reconciler(&name).ok_or_else(Problem::no_such_reconciler)?;
     let mut document = describe(service, &catalog, &service.troubles(), &name, definition);
     document["rolled_back"] = json!({
         "from": digest_text(applied.before),
@@ -400,9 +370,7 @@ async fn delete(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer
              what you want"
         )));
     }
-    let change = CatalogChange::DeleteReconciler {
-        name: name.as_str().into(),
-    };
+    let change = CatalogChange::DeleteReconciler { name: name.as_str().into() };
     tables::publish(service, call, change, timeout_ms).await?;
     let mut response = Response::new(super::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;

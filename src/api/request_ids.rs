@@ -23,10 +23,7 @@ pub(super) struct RequestIds {
 impl RequestIds {
     /// Makes ids with this prefix.
     pub fn new(prefix: String) -> Self {
-        RequestIds {
-            prefix,
-            given: AtomicU64::new(0),
-        }
+        RequestIds { prefix, given: AtomicU64::new(0) }
     }
 
     /// The client's own id if it is valid, else a new one.

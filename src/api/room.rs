@@ -94,9 +94,7 @@ pub fn weight(told: &NodeResponse) -> u64 {
     let NodeResponse::Siblings { set, .. } = told else {
         return 0;
     };
-    let values = set
-        .siblings()
-        .filter_map(|(_, version)| version.value.as_ref());
+    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
     let bytes: u64 = values.map(|value| value.len() as u64).sum();
     if bytes >= HEAVY_BYTES { bytes } else { 0 }
 }
@@ -111,9 +109,7 @@ impl Room {
     /// back.
     pub fn house(mut self, bytes: Bytes) -> Bytes {
         if let Some(room) = &mut self.0 {
-            let spare = room
-                .num_permits()
-                .saturating_sub(units(bytes.len() as u64) as usize);
+            let spare = room.num_permits().saturating_sub(units(bytes.len() as u64) as usize);
             drop(room.split(spare));
         }
         Bytes::from_owner(Housed { bytes, _room: self })

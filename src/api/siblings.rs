@@ -81,10 +81,7 @@ pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     // moment.
     let room = token.len() + values_bytes + (siblings.len() + 1) * SIBLING_BYTES;
     let mut text = Vec::with_capacity(room);
-    let document = Document {
-        context: token,
-        siblings,
-    };
+    let document = Document { context: token, siblings };
     serde_json::to_writer(&mut text, &document).expect("names are text, and memory does not fail");
     text.push(b'\n');
     text.into()
@@ -97,9 +94,7 @@ fn boundary(set: &SiblingSet) -> String {
     let occurs = |boundary: &str| {
         set.siblings().any(|(_, version)| {
             let value = version.value.as_deref().unwrap_or_default();
-            value
-                .windows(boundary.len())
-                .any(|window| window == boundary.as_bytes())
+            value.windows(boundary.len()).any(|window| window == boundary.as_bytes())
         })
     };
     // Each round makes the boundary longer, so that in the end it occurs in no value.
@@ -114,9 +109,7 @@ fn boundary(set: &SiblingSet) -> String {
 /// `Kinfold-Tombstone: true`. Returns the content type and the body.
 pub fn to_multipart(set: &SiblingSet) -> (String, Bytes) {
     let boundary = boundary(set);
-    let values = set
-        .siblings()
-        .filter_map(|(_, version)| version.value.as_ref());
+    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
     let bytes = values.map(Bytes::len).sum::<usize>();
     let mut body = BytesMut::with_capacity(bytes + (set.len() + 1) * SIBLING_BYTES);
     for (dot, version) in set.siblings() {
@@ -134,10 +127,7 @@ pub fn to_multipart(set: &SiblingSet) -> (String, Bytes) {
         body.put_slice(b"\r\n");
     }
     body.put_slice(format!("--{boundary}--\r\n").as_bytes());
-    (
-        format!("multipart/mixed; boundary={boundary}"),
-        body.freeze(),
-    )
+    (format!("multipart/mixed; boundary={boundary}"), body.freeze())
 }
 
 fn put_part_headers(body: &mut BytesMut, version: &Version) {
@@ -161,19 +151,13 @@ mod tests {
     #[test]
     fn times_are_rfc3339_with_microseconds() {
         assert_eq!(rfc3339(0), "1970-01-01T00:00:00.000000Z");
-        assert_eq!(
-            rfc3339(1_700_000_000_000_001),
-            "2023-11-14T22:13:20.000001Z"
-        );
+        assert_eq!(rfc3339(1_700_000_000_000_001), "2023-11-14T22:13:20.000001Z");
         assert_eq!(rfc3339(u64::MAX), "9999-12-31T23:59:59.999999Z");
     }
 
     #[test]
     fn a_value_with_the_boundary_in_it_makes_another() {
-        let actor = Actor {
-            node: NodeId(1),
-            epoch: Epoch(1),
-        };
+        let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
         let version = |value: Bytes| Version {
             value: Some(value),
             content_type: "text/plain\r\nX-Forged: yes".into(),

@@ -74,12 +74,10 @@ fn list(service: &Node, call: &Call<'_>) -> Answer {
         .tables()
         .iter()
         .filter(|(name, _)| call.caller.sees(name))
-        .map(
-            |(name, table)| match call.caller.is_allowed(Action::Observe, Scope::Table(name)) {
-                true => Value::Object(describe(name, &table.definition)),
-                false => json!({ "name": name }),
-            },
-        )
+        .map(|(name, table)| match call.caller.is_allowed(Action::Observe, Scope::Table(name)) {
+            true => Value::Object(describe(name, &table.definition)),
+            false => json!({ "name": name }),
+        })
         .collect();
     Ok(super::json(StatusCode::OK, &json!({ "tables": tables })))
 }
@@ -187,9 +185,7 @@ async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
             Query::parse(call.parts.uri.query(), &[])?;
             let name = name.ok_or_else(|| no_such_table(service))?;
             let tables = service.tables();
-            let table = tables
-                .get(name.as_str())
-                .ok_or_else(|| no_such_table(service))?;
+            let table = tables.get(name.as_str()).ok_or_else(|| no_such_table(service))?;
             let mut document = describe(&name, &table.definition);
             document.insert("folds_with".into(), folds_with(table));
             Ok(super::json(StatusCode::OK, &Value::Object(document)))
@@ -222,16 +218,12 @@ fn no_name() -> Problem {
 async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
-    let name = name
-        .filter(|name| table_spec::is_long_name(name))
-        .ok_or_else(no_name)?;
+    let name = name.filter(|name| table_spec::is_long_name(name)).ok_or_else(no_name)?;
     let mut body = document::object(call, MAX_DEFINITION_BYTES).await?;
     if let Some(given) = body.remove("name")
         && given != json!(name)
     {
-        return Err(invalid(format_args!(
-            "name is {given}, but the path says {name:?}"
-        )));
+        return Err(invalid(format_args!("name is {given}, but the path says {name:?}")));
     }
     // A GET returns this field, too, and a PUT accepts what a GET returns.
     body.remove("folds_with");
@@ -295,11 +287,7 @@ fn changed(
     if !warnings.is_empty() {
         document.insert("warnings".into(), json!(warnings));
     }
-    let status = if applied.created {
-        StatusCode::CREATED
-    } else {
-        StatusCode::OK
-    };
+    let status = if applied.created { StatusCode::CREATED } else { StatusCode::OK };
     super::json(status, &Value::Object(document))
 }
 
@@ -532,9 +520,7 @@ async fn delete(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer
             "deleting a table deletes its items; add ?confirm={name} if that is what you want"
         )));
     }
-    let change = CatalogChange::DeleteTable {
-        name: name.as_str().into(),
-    };
+    let change = CatalogChange::DeleteTable { name: name.as_str().into() };
     publish(service, call, change, timeout_ms).await?;
     let mut response = hyper::Response::new(super::Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;

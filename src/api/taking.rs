@@ -26,9 +26,7 @@ pub fn anything(table: &Table) -> Result<(), Problem> {
     let Some(run) = &table.definition.restoring else {
         return Ok(());
     };
-    let old = run
-        .strip_prefix(COPY_OF)
-        .and_then(|run| run.split_once(','));
+    let old = run.strip_prefix(COPY_OF).and_then(|run| run.split_once(','));
     let detail = match old {
         None => {
             "the table is being restored, and can be used when that is done; if it broke off, the \

@@ -131,8 +131,7 @@ async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> sup
     check_whole(&checked)?;
     let used = Used::new(call.caller, &checked);
     used.admit(service)?;
-    pass.admit_requests(checked.len().div_ceil(AS_ONE) as u64 - 1)
-        .await?;
+    pass.admit_requests(checked.len().div_ceil(AS_ONE) as u64 - 1).await?;
     let mut left_ms = timeout_ms;
     let weights = checked.iter().map(|one| batches::weight_of(service, one));
     pass.admit_heavy(weights.sum(), &mut left_ms).await?;
@@ -182,11 +181,9 @@ fn attempt(
 /// The request for the node.
 fn whole_of(checked: &[Checked], attempt: Option<Attempt>, timeout_ms: u64) -> StrictItem {
     let parts = checked.iter().filter_map(|one| match &one.asked {
-        Asked::Strict(item, _) => Some(Part {
-            partition: item.partition,
-            key: item.key.clone(),
-            ask: item.ask.clone(),
-        }),
+        Asked::Strict(item, _) => {
+            Some(Part { partition: item.partition, key: item.key.clone(), ask: item.ask.clone() })
+        }
         Asked::Eventual(_) => None,
     });
     let parts: Vec<Part> = parts.collect();
@@ -218,10 +215,7 @@ fn answer(service: &Node, checked: &[Checked], used: &Used, told: NodeResponse) 
     });
     let told: Vec<Option<Told>> = told.collect();
     let read = checked.iter().zip(&told);
-    used.charge(
-        service,
-        read.filter_map(|(one, told)| Some((one, told.as_ref()?))),
-    );
+    used.charge(service, read.filter_map(|(one, told)| Some((one, told.as_ref()?))));
     let mut text = b"\"answers\":[".to_vec();
     for (place, (one, told)) in checked.iter().zip(&told).enumerate() {
         let answer = match told {

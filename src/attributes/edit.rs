@@ -143,10 +143,7 @@ impl Edit {
             (_, _, Some(new)) => Left::Item(json::write_item(new), self.shape.end_of(new, now_us)),
         };
         let report = self.is_reported().then(|| {
-            let report = Report {
-                attributes: self.shown(old, new),
-                cost: self.cost(old, new),
-            };
+            let report = Report { attributes: self.shown(old, new), cost: self.cost(old, new) };
             postcard::to_stdvec(&report).expect("a report encodes into memory")
         });
         Ok(Edited::Done(left, report))

@@ -40,23 +40,9 @@ pub enum Fault {
     /// An update writes into something that is missing, or is no map or list.
     NoSuchPlace,
     /// The key attribute of an index has another type than the index says.
-    IndexKeyType {
-        index: String,
-        attribute: String,
-        expected: String,
-        actual: String,
-    },
+    IndexKeyType { index: String, attribute: String, expected: String, actual: String },
     /// The key attribute of an index is empty; `is_binary` says whether it is no string.
-    IndexKeyEmpty {
-        index: String,
-        attribute: String,
-        is_binary: bool,
-    },
+    IndexKeyEmpty { index: String, attribute: String, is_binary: bool },
     /// The key attribute of an index has more than `most` bytes.
-    IndexKeyTooLong {
-        index: String,
-        attribute: String,
-        bytes: usize,
-        most: usize,
-    },
+    IndexKeyTooLong { index: String, attribute: String, bytes: usize, most: usize },
 }

@@ -94,10 +94,7 @@ impl<'f> Reader<'f> {
 
     /// Reads what follows the name of a type.
     fn typed<'j, A: MapAccess<'j>>(self, of: Type, map: &mut A) -> Result<Option<Value>, A::Error> {
-        let below = Reader {
-            level: self.level + 1,
-            ..self
-        };
+        let below = Reader { level: self.level + 1, ..self };
         let value = match of {
             Type::S => (map.next_value::<Option<String>>()?).map(|text| Ok(Value::String(text))),
             Type::N => {

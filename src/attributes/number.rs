@@ -57,11 +57,9 @@ impl Number {
             _ if significant.is_empty() => Ok(Number::default()),
             _ if significant.len() > MAX_DIGITS => Err(Fault::TooManyDigits),
             ..MIN_POINT => Err(Fault::Underflow),
-            MIN_POINT..=MAX_POINT => Ok(Number {
-                is_negative,
-                digits: significant.to_owned(),
-                point: point as i16,
-            }),
+            MIN_POINT..=MAX_POINT => {
+                Ok(Number { is_negative, digits: significant.to_owned(), point: point as i16 })
+            }
             _ => Err(Fault::Overflow),
         }
     }
@@ -75,10 +73,7 @@ impl Number {
 
     /// The same number with the other sign.
     pub fn negated(&self) -> Self {
-        Number {
-            is_negative: !self.is_negative && !self.digits.is_empty(),
-            ..self.clone()
-        }
+        Number { is_negative: !self.is_negative && !self.digits.is_empty(), ..self.clone() }
     }
 
     /// The exact sum, or why there is no such number.
@@ -91,11 +86,7 @@ impl Number {
             return Ok(large.clone());
         }
         let last = |number: &Self| i64::from(number.point) - number.digits.len() as i64;
-        let sign = if large.is_negative == small.is_negative {
-            1
-        } else {
-            -1
-        };
+        let sign = if large.is_negative == small.is_negative { 1 } else { -1 };
         let point = i64::from(large.point) + 1;
         let (mut digits, mut carry) = (Vec::new(), 0);
         for power in last(large).min(last(small))..point {
@@ -168,11 +159,7 @@ impl FromStr for Number {
         }
         // No number of digits makes up for an exponent that does not fit.
         let power = i64::from(power.parse::<u32>().unwrap_or(u32::MAX));
-        let power = if exponent.starts_with('-') {
-            -power
-        } else {
-            power
-        };
+        let power = if exponent.starts_with('-') { -power } else { power };
         Number::new(text.starts_with('-'), &digits, whole.len() as i64 + power)
     }
 }

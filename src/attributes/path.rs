@@ -41,10 +41,7 @@ impl Step {
 impl Path {
     /// The path of a whole attribute.
     pub fn of(attribute: &str) -> Self {
-        Path {
-            attribute: attribute.to_owned(),
-            steps: Vec::new(),
-        }
+        Path { attribute: attribute.to_owned(), steps: Vec::new() }
     }
 
     /// What the item has there.

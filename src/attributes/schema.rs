@@ -157,12 +157,7 @@ impl Shape {
                         attribute,
                         is_binary: matches!(value, Value::Binary(_)),
                     },
-                    (true, _) => Fault::IndexKeyTooLong {
-                        index,
-                        attribute,
-                        bytes,
-                        most,
-                    },
+                    (true, _) => Fault::IndexKeyTooLong { index, attribute, bytes, most },
                 });
             }
         }

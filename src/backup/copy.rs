@@ -76,20 +76,12 @@ pub fn copy(
     let old = there(&plan.from)
         .ok_or_else(|| BackupError::NoSuchTable(plan.from.clone(), "in the cluster"))?;
     if is_done(plan, old, there(&plan.to))? {
-        return Ok(Copied {
-            switched: true,
-            was_done: true,
-            ..Copied::default()
-        });
+        return Ok(Copied { switched: true, was_done: true, ..Copied::default() });
     }
     if plan.switch {
         switch::check_members(sources, &plan.from)?;
     }
-    let run = format!(
-        "{COPY_OF}{},{}",
-        plan.from,
-        SystemClock::new().now().wall_us
-    );
+    let run = format!("{COPY_OF}{},{}", plan.from, SystemClock::new().now().wall_us);
     let target = target::prepare(source, &cluster, old, there(&plan.to), &plan.to, &run)?;
     if old.definition.changes.is_none() {
         source.change_table(&plan.from, &json!({ "changes": KEPT }))?;
@@ -103,10 +95,7 @@ pub fn copy(
     }
     follower.catch_up(&carrier, watch)?;
     carrier.check_conflicts()?;
-    let mut copied = Copied {
-        resumed: target.resumed,
-        ..Copied::default()
-    };
+    let mut copied = Copied { resumed: target.resumed, ..Copied::default() };
     if plan.switch {
         let begun = Stopwatch::start();
         switch::switch(plan, &carrier, all(old, &cluster), &mut follower, watch)?;
@@ -121,10 +110,9 @@ pub fn copy(
 fn is_done(plan: &CopyPlan, old: &Found, new: Option<&Found>) -> Result<bool, BackupError> {
     let is_open = new.is_some_and(|new| new.definition.restoring.is_none());
     match old.definition.moved_to.as_deref() {
-        Some(new) if new != plan.to => unfit(format!(
-            "the table {new} has taken the place of {}",
-            plan.from
-        )),
+        Some(new) if new != plan.to => {
+            unfit(format!("the table {new} has taken the place of {}", plan.from))
+        }
         Some(_) if !is_open && !plan.switch => unfit(format!(
             "{0} takes no writes, since an earlier run was to switch: add --switch to end that, or have \
              {0} take them again with `kinfold table set {0} --moved-to ''`",
@@ -148,11 +136,8 @@ struct Follower {
 impl Follower {
     /// Begins with what changes from now on.
     fn begin(source: &Source, table: &Found) -> Result<Self, BackupError> {
-        let mut follower = Follower {
-            source: source.clone(),
-            table: table.name.clone(),
-            cursor: String::new(),
-        };
+        let mut follower =
+            Follower { source: source.clone(), table: table.name.clone(), cursor: String::new() };
         follower.cursor = follower.ask()?.cursor;
         Ok(follower)
     }

@@ -143,10 +143,7 @@ pub fn throw_away(path: &Path) -> Result<(), BackupError> {
     for path in [path, Path::new(&journal)] {
         match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                return Err(BackupError::File {
-                    path: path.to_owned(),
-                    source,
-                });
+                return Err(BackupError::File { path: path.to_owned(), source });
             }
             _ => {}
         }
@@ -177,21 +174,14 @@ impl<'p> File<'p> {
             true => Err(io::ErrorKind::IsADirectory.into()),
             false => Ok(file),
         });
-        let held = held.map_err(|source| BackupError::File {
-            path: path.to_owned(),
-            source,
-        })?;
+        let held = held.map_err(|source| BackupError::File { path: path.to_owned(), source })?;
         if !writes && is_ours(&held) {
             roll_back(path);
         }
         let flags = kind | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
-        let file = File {
-            connection,
-            _held: held,
-            path,
-        };
+        let file = File { connection, _held: held, path };
         file.read(file.connection.busy_timeout(OTHERS))?;
         if !writes {
             // The transaction begins with the first read.
@@ -218,11 +208,7 @@ impl<'p> File<'p> {
         let found = self.number("PRAGMA user_version")?;
         match self.number("PRAGMA application_id")? {
             APPLICATION_ID if found <= FORMAT => Ok(()),
-            APPLICATION_ID => Err(BackupError::Newer {
-                path,
-                found,
-                known: FORMAT,
-            }),
+            APPLICATION_ID => Err(BackupError::Newer { path, found, known: FORMAT }),
             _ => Err(BackupError::NotOurs(path)),
         }
     }
@@ -240,17 +226,11 @@ impl<'p> File<'p> {
     }
 
     fn collect_in(path: &'p Path) -> Result<Self, BackupError> {
-        let held = Held::open_or_make(path, 0o600).map_err(|source| BackupError::File {
-            path: path.to_owned(),
-            source,
-        })?;
+        let held = Held::open_or_make(path, 0o600)
+            .map_err(|source| BackupError::File { path: path.to_owned(), source })?;
         let connection = Connection::open(path);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
-        let file = File {
-            connection,
-            _held: held,
-            path,
-        };
+        let file = File { connection, _held: held, path };
         // Another run keeps the file open for long, or is about to end.
         file.read(file.connection.busy_timeout(Duration::ZERO))?;
         file.keep_together()?;
@@ -295,18 +275,14 @@ impl<'p> File<'p> {
 
     /// Runs statements.
     pub fn run(&self, sql: &str) -> Result<(), BackupError> {
-        self.connection
-            .execute_batch(sql)
-            .map_err(|source| BackupError::sqlite(self.path, source))
+        self.connection.execute_batch(sql).map_err(|source| BackupError::sqlite(self.path, source))
     }
 
     /// The value of a note.
     pub fn note(&self, name: &str) -> Result<Option<String>, BackupError> {
         let found =
             self.connection
-                .query_row("SELECT value FROM notes WHERE name = ?1", [name], |row| {
-                    row.get(0)
-                });
+                .query_row("SELECT value FROM notes WHERE name = ?1", [name], |row| row.get(0));
         self.read(found.optional())
     }
 
@@ -347,11 +323,9 @@ mod tests {
         let file = File::open(&path, true).expect("it opens");
         // With these settings SQLite writes changes at once, long before the end of the
         // transaction.
-        file.run("PRAGMA cache_size = 1; PRAGMA cache_spill = 1; BEGIN")
-            .expect("begun");
+        file.run("PRAGMA cache_size = 1; PRAGMA cache_spill = 1; BEGIN").expect("begun");
         for number in 0..2_000 {
-            file.set_note(&format!("note {number}"), "after")
-                .expect("noted");
+            file.set_note(&format!("note {number}"), "after").expect("noted");
         }
         file.set_note("state", "after").expect("noted");
         // These are the files after a kill.

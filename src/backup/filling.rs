@@ -44,11 +44,7 @@ struct Room {
 impl Room {
     /// Room for a full parcel for each sender.
     fn new(senders: usize) -> Self {
-        Room {
-            most_bytes: senders * TOGETHER_BYTES,
-            held: Mutex::default(),
-            left: Condvar::new(),
-        }
+        Room { most_bytes: senders * TOGETHER_BYTES, held: Mutex::default(), left: Condvar::new() }
     }
 
     /// Waits until there is room for this many bytes.
@@ -211,10 +207,7 @@ impl Filling<'_> {
             }
             read
         })?;
-        restored.refused = sending
-            .refused
-            .into_inner()
-            .unwrap_or_else(PoisonError::into_inner);
+        restored.refused = sending.refused.into_inner().unwrap_or_else(PoisonError::into_inner);
         restored.items -= restored.refused.len() as u64;
         let mut counted = 0;
         self.count(target, n, &mut |_| counted += 1)?;
@@ -264,10 +257,7 @@ impl Filling<'_> {
     ) -> Result<Sent, BackupError> {
         let mut restored = target.begin(self.cluster)?;
         let mut ends = BTreeSet::new();
-        let mut progress = Progress {
-            what: target.to.clone(),
-            ..Progress::default()
-        };
+        let mut progress = Progress { what: target.to.clone(), ..Progress::default() };
         let (mut parcel, mut item) = (Parcel::default(), Vec::new());
         let close = |parcel: &mut Parcel| {
             let parcel = std::mem::take(parcel);
@@ -327,10 +317,7 @@ mod tests {
     #[test]
     fn parcels_are_closed_before_they_grow_too_large() {
         let mut parcel = Parcel::default();
-        assert!(
-            !parcel.is_full(10 * TOGETHER_BYTES),
-            "it has to go somewhere"
-        );
+        assert!(!parcel.is_full(10 * TOGETHER_BYTES), "it has to go somewhere");
         parcel.add(&[0; 100]);
         assert!(!parcel.is_full(TOGETHER_BYTES - 100));
         assert!(parcel.is_full(TOGETHER_BYTES - 99));

@@ -54,9 +54,7 @@ impl Fitness {
         if stored_bytes > MAX_FRAME_BYTES {
             return Some("its siblings are more than nodes can tell each other");
         }
-        item.set()
-            .is_none()
-            .then_some("its siblings cannot be read")
+        item.set().is_none().then_some("its siblings cannot be read")
     }
 
     /// The tables that have another number of items than they should. An item that was deleted from
@@ -64,16 +62,9 @@ impl Fitness {
     pub fn lacking(&self) -> impl Iterator<Item = (String, String)> {
         let tables = self.0.iter();
         let lacking = tables.filter(|(_, table)| table.found != table.expected);
-        lacking.map(
-            |(
-                name,
-                Table {
-                    expected, found, ..
-                },
-            )| {
-                let why = format!("the file has {found} of its {expected} items");
-                (name.clone(), why)
-            },
-        )
+        lacking.map(|(name, Table { expected, found, .. })| {
+            let why = format!("the file has {found} of its {expected} items");
+            (name.clone(), why)
+        })
     }
 }

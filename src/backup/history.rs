@@ -73,11 +73,7 @@ fn has_histories(file: &File<'_>) -> Result<bool, BackupError> {
 /// Adds the history of a table whose items this run has read.
 pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Result<(), BackupError> {
     let (name, sql) = (&table.name, &file.connection);
-    let Some(kept_us) = table
-        .definition
-        .history
-        .map(|kept_ms| kept_ms as i64 * 1_000)
-    else {
+    let Some(kept_us) = table.definition.history.map(|kept_ms| kept_ms as i64 * 1_000) else {
         return forget(file, name, "", &[]);
     };
     file.run(SCHEMA)?;
@@ -100,10 +96,8 @@ pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Resul
     let (since_us, places) = last.unzip();
     let mut places = places.unwrap_or_else(|| vec![Version(0); settled.ends.len()]);
     loop {
-        let wanted = places
-            .iter()
-            .zip(&settled.ends)
-            .map(|(place, end)| Some(*place).filter(|it| it < end));
+        let wanted =
+            places.iter().zip(&settled.ends).map(|(place, end)| Some(*place).filter(|it| it < end));
         let wanted: Vec<Option<Version>> = wanted.collect();
         if wanted.iter().all(Option::is_none) {
             break;
@@ -111,27 +105,16 @@ pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Resul
         add(file, name, source.records(name, &wanted)?, &mut places)?;
     }
     // Nobody knows since when the history was kept before its first record.
-    let first = sql.query_row(
-        "SELECT min(at_us) FROM history WHERE table_name = ?1",
-        [name],
-        |row| row.get(0),
-    );
+    let first =
+        sql.query_row("SELECT min(at_us) FROM history WHERE table_name = ?1", [name], |row| {
+            row.get(0)
+        });
     let first_us = file.read::<Option<i64>>(first)?.unwrap_or(begun_us);
-    let since_us = since_us
-        .unwrap_or(first_us)
-        .max(oldest_us + MARGIN_US)
-        .min(begun_us);
+    let since_us = since_us.unwrap_or(first_us).max(oldest_us + MARGIN_US).min(begun_us);
     let places = serde_json::to_string(&places).expect("numbers");
     let noted = sql.execute(
         "INSERT OR REPLACE INTO histories VALUES (?1, ?2, ?3, ?4, ?5, ?6)",
-        params![
-            name,
-            run.backup,
-            since_us,
-            begun_us,
-            settled.shelf.0,
-            places
-        ],
+        params![name, run.backup, since_us, begun_us, settled.shelf.0, places],
     );
     file.read(noted)?;
     forget(file, name, "AND at_us < ?2", &[since_us - MARGIN_US])
@@ -142,14 +125,11 @@ fn forget(file: &File<'_>, table: &str, which: &str, before_us: &[i64]) -> Resul
     if !has_histories(file)? {
         return Ok(());
     }
-    let values: Vec<&dyn rusqlite::ToSql> = [&table as _]
-        .into_iter()
-        .chain(before_us.iter().map(|it| it as _))
-        .collect();
-    for (from, which) in [
-        ("histories", which.replace("at_us", "until_us")),
-        ("history", which.to_owned()),
-    ] {
+    let values: Vec<&dyn rusqlite::ToSql> =
+        [&table as _].into_iter().chain(before_us.iter().map(|it| it as _)).collect();
+    for (from, which) in
+        [("histories", which.replace("at_us", "until_us")), ("history", which.to_owned())]
+    {
         let sql = format!("DELETE FROM {from} WHERE table_name = ?1 {which}");
         file.read(file.connection.execute(&sql, &values[..]))?;
     }
@@ -166,29 +146,15 @@ fn add(
     let all = file.read(file.connection.unchecked_transaction())?;
     let sql = "INSERT OR IGNORE INTO history VALUES (NULL, ?1, ?2, ?3, ?4, ?5, ?6)";
     let mut insert = file.read(file.connection.prepare_cached(sql))?;
-    for (
-        group,
-        Followed {
-            changes, reached, ..
-        },
-    ) in groups
-    {
-        for Changed {
-            at, at_us, left, ..
-        } in changes
-        {
+    for (group, Followed { changes, reached, .. }) in groups {
+        for Changed { at, at_us, left, .. } in changes {
             let record = match left {
                 Left::Item(row) => Record::read(&row.value),
                 _ => None,
             };
             let unreadable =
                 || BackupError::Unfit(format!("the history of {table} is of another release"));
-            let Record {
-                key,
-                old,
-                transaction,
-                ..
-            } = record.ok_or_else(unreadable)?;
+            let Record { key, old, transaction, .. } = record.ok_or_else(unreadable)?;
             let (_, partition_key, sort_key) = key.parts();
             let key = ItemKey::new(TableId(0), &partition_key, sort_key.as_deref());
             let old = old
@@ -228,10 +194,7 @@ pub fn moments(
             Ok((row.get(0)?, (row.get(1)?, row.get::<_, i64>(2)? as u64)))
         };
         let at_us = at_us.map_or(i64::MAX, |at_us| at_us as i64);
-        file.connection
-            .prepare(sql)?
-            .query_map([at_us], read)?
-            .collect()
+        file.connection.prepare(sql)?.query_map([at_us], read)?.collect()
     };
     file.read(all())
 }
@@ -248,22 +211,15 @@ pub fn each_item(
         "CREATE TEMP TABLE IF NOT EXISTS rewound (item_key BLOB PRIMARY KEY, id INTEGER, place INTEGER);
          DELETE FROM temp.rewound;",
     )?;
-    let rewinds = latest
-        .moment_us
-        .map(|at_us| sql.execute(REWIND, params![at_us as i64, table]));
-    let rewinds = file
-        .read(rewinds.transpose())?
-        .is_some_and(|items| items > 0);
+    let rewinds = latest.moment_us.map(|at_us| sql.execute(REWIND, params![at_us as i64, table]));
+    let rewinds = file.read(rewinds.transpose())?.is_some_and(|items| items > 0);
     let mut has_changed =
         file.read(sql.prepare("SELECT 1 FROM temp.rewound WHERE item_key = ?1"))?;
     each(file, Some(table), &mut |found| match found {
         verify::Found::Whole(kept) if kept.was_there(latest.backup) => {
             let key = kept.item.key();
             let is_later = rewinds && file.read(has_changed.exists([key.as_bytes()]))?;
-            kept.item
-                .set()
-                .filter(|_| !is_later)
-                .map_or(Ok(()), |set| visit(key, set))
+            kept.item.set().filter(|_| !is_later).map_or(Ok(()), |set| visit(key, set))
         }
         _ => Ok(()),
     })?;
@@ -272,9 +228,9 @@ pub fn each_item(
     }
     let earlier = "SELECT history.item_key, old FROM temp.rewound JOIN history USING (id) WHERE old IS NOT NULL";
     let mut earlier = file.read(sql.prepare(earlier))?;
-    for row in file.read(earlier.query_map([], |row| {
-        Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))
-    }))? {
+    for row in file.read(
+        earlier.query_map([], |row| Ok((row.get::<_, Vec<u8>>(0)?, row.get::<_, Vec<u8>>(1)?))),
+    )? {
         let (key, old) = file.read(row)?;
         let read =
             ItemKey::decode(&key).and_then(|key| Some((copies::read_row(&key, &old).ok()?, key)));
@@ -298,28 +254,21 @@ mod tests {
     fn undone(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
         let sql = rusqlite::Connection::open_in_memory().expect("memory");
         let rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";
-        sql.execute_batch(&format!("{SCHEMA}{rewound}"))
-            .expect("tables");
+        sql.execute_batch(&format!("{SCHEMA}{rewound}")).expect("tables");
         for ((table, item, at_us, transaction), place) in changes.iter().zip(0..) {
             let insert = "INSERT INTO history VALUES (?1, ?2, ?3, ?1, ?4, ?5, NULL)";
-            sql.execute(insert, params![place, table, item, at_us, transaction])
-                .expect("a row");
+            sql.execute(insert, params![place, table, item, at_us, transaction]).expect("a row");
         }
         sql.execute(REWIND, params![at_us, "t"]).expect("it runs");
-        let mut first = sql
-            .prepare("SELECT id FROM rewound ORDER BY id")
-            .expect("a query");
+        let mut first = sql.prepare("SELECT id FROM rewound ORDER BY id").expect("a query");
         let first = first.query_map([], |row| row.get(0)).expect("rows");
         first.collect::<Result<_, _>>().expect("numbers")
     }
 
     #[test]
     fn a_transaction_counts_from_its_first_record_in_any_table() {
-        let changes = [
-            ("other", "a", 10, Some("x")),
-            ("t", "b", 30, Some("x")),
-            ("t", "b", 40, None),
-        ];
+        let changes =
+            [("other", "a", 10, Some("x")), ("t", "b", 30, Some("x")), ("t", "b", 40, None)];
         assert_eq!(undone(&changes, 9), [1]);
         assert_eq!(undone(&changes, 20), [2]);
         assert_eq!(undone(&changes, 40), [0; 0]);

@@ -190,10 +190,7 @@ impl Item {
         let written_at_us = time_us(&self.written_at)?;
         let mut version = Version::new(Some(value), content_type.into(), written_at_us);
         if let Some(expires) = &self.expires {
-            version.expires = Some(Expiry {
-                at_us: time_us(expires)?,
-                since_us: 0,
-            });
+            version.expires = Some(Expiry { at_us: time_us(expires)?, since_us: 0 });
         }
         let mut set = SiblingSet::new();
         set.put(&Context::new(), dot(), version);
@@ -211,10 +208,7 @@ pub fn name_of(table: &str, key: &ItemKey) -> String {
 
 /// The dot of a single version: a restore gives it another one.
 fn dot() -> Dot {
-    let actor = Actor {
-        node: NodeId::of("a backup"),
-        epoch: Epoch(0),
-    };
+    let actor = Actor { node: NodeId::of("a backup"), epoch: Epoch(0) };
     Dot { actor, counter: 1 }
 }
 

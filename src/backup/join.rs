@@ -186,10 +186,7 @@ pub fn join(
     now_us: u64,
 ) -> Result<Report, BackupError> {
     let path = new.path.to_owned();
-    let failed = |source| BackupError::File {
-        path: plan.file.clone(),
-        source,
-    };
+    let failed = |source| BackupError::File { path: plan.file.clone(), source };
     // Held for as long as the file is attached, see `File`.
     let held = exists.then(|| Held::open(&plan.file)).transpose();
     let _held = held.map_err(failed)?;
@@ -222,17 +219,12 @@ pub fn join(
 }
 
 fn remove(path: &Path) -> Result<(), BackupError> {
-    fs::remove_file(path).map_err(|source| BackupError::File {
-        path: path.to_owned(),
-        source,
-    })
+    fs::remove_file(path).map_err(|source| BackupError::File { path: path.to_owned(), source })
 }
 
 /// Syncs the folder, so that a new name survives a crash.
 fn sync_folder(path: &Path) -> std::io::Result<()> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
+    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     held::sync_folder(folder.unwrap_or(Path::new(".")))
 }
 
@@ -316,11 +308,10 @@ fn kept_for(
     if plan.keep_us.is_some() || !exists {
         return Ok(plan.keep_us);
     }
-    let kept = connection.query_row(
-        "SELECT value FROM old.notes WHERE name = 'keep_us'",
-        [],
-        |row| row.get::<_, String>(0),
-    );
+    let kept =
+        connection.query_row("SELECT value FROM old.notes WHERE name = 'keep_us'", [], |row| {
+            row.get::<_, String>(0)
+        });
     Ok(kept.optional()?.and_then(|text| text.parse().ok()))
 }
 
@@ -343,9 +334,8 @@ fn merge(
     }
     let before = "SELECT checksum FROM old.backups ORDER BY backup DESC LIMIT 1";
     let touched = format!("SELECT checksum FROM old.stored WHERE id IN ({TOUCHED})");
-    let total = collected
-        .wrapping_add(sum(connection, before)?)
-        .wrapping_sub(sum(connection, &touched)?);
+    let total =
+        collected.wrapping_add(sum(connection, before)?).wrapping_sub(sum(connection, &touched)?);
     if let Some(backup) = until {
         keep_earlier(connection, backup)?;
     }
@@ -519,9 +509,7 @@ fn kept_from(
         |row| row.get::<_, String>(0),
     );
     let before_us = before.optional()?.and_then(|at| time_us(&at));
-    Ok(now_us
-        .min(before_us.unwrap_or(now_us))
-        .saturating_sub(keep_us))
+    Ok(now_us.min(before_us.unwrap_or(now_us)).saturating_sub(keep_us))
 }
 
 /// Deletes runs that ended before this time, and the items that only they had. The newest run

@@ -33,9 +33,7 @@ pub fn bring(
     report: &mut Report,
 ) -> Result<(), BackupError> {
     let keys = || -> rusqlite::Result<Vec<String>> {
-        let mut keys = file
-            .connection
-            .prepare("SELECT key FROM access_keys ORDER BY id")?;
+        let mut keys = file.connection.prepare("SELECT key FROM access_keys ORDER BY id")?;
         keys.query_map([], |row| row.get(0))?.collect()
     };
     for key in file.read(keys())? {

@@ -75,31 +75,20 @@ pub enum BackupError {
     #[error("{}: {source}", path.display())]
     File { path: PathBuf, source: io::Error },
     #[error("{}: {source}", path.display())]
-    Sqlite {
-        path: PathBuf,
-        source: rusqlite::Error,
-    },
+    Sqlite { path: PathBuf, source: rusqlite::Error },
     #[error("{} is no backup, and stays as it is; name another file", .0.display())]
     NotOurs(PathBuf),
     #[error(
         "{} was written by a newer kinfold (format {found}; this one knows {known}); use that one",
         path.display()
     )]
-    Newer {
-        path: PathBuf,
-        found: i64,
-        known: i64,
-    },
+    Newer { path: PathBuf, found: i64, known: i64 },
     #[error(
         "{} holds backups of another cluster ({theirs}; this one is {ours}), and stays as it is: \
          name another file for this cluster",
         path.display()
     )]
-    OtherCluster {
-        path: PathBuf,
-        theirs: String,
-        ours: String,
-    },
+    OtherCluster { path: PathBuf, theirs: String, ours: String },
     #[error("{} holds no backup that is whole", .0.display())]
     Empty(PathBuf),
     /// Items that a table with one value for each cannot take.
@@ -140,11 +129,7 @@ pub enum BackupError {
             ),
         }
     )]
-    NotSwitched {
-        table: String,
-        is_open: bool,
-        source: Box<BackupError>,
-    },
+    NotSwitched { table: String, is_open: bool, source: Box<BackupError> },
     #[error("there is no table {0:?} {1}")]
     NoSuchTable(String, &'static str),
     #[error("the file has no item {0} from then")]
@@ -171,10 +156,7 @@ impl BackupError {
             }
             Some(rusqlite::ErrorCode::DatabaseBusy) => BackupError::Busy(path.to_owned()),
             Some(rusqlite::ErrorCode::NotADatabase) => BackupError::NotOurs(path.to_owned()),
-            _ => BackupError::Sqlite {
-                path: path.to_owned(),
-                source,
-            },
+            _ => BackupError::Sqlite { path: path.to_owned(), source },
         }
     }
 

@@ -71,19 +71,13 @@ pub fn write(
     let source = &sources[0];
     let clock = check_clusters(sources, &source.cluster()?.id, PATIENCE)?;
     clock.tell();
-    let ends = Ends {
-        clock,
-        never: plan.never_expires,
-    };
+    let ends = Ends { clock, never: plan.never_expires };
     let file = File::open(&plan.file, false)?;
     let (items, damaged) = wanted(plan, &file)?;
     let tables = source.tables()?;
     let into = tables.iter().find(|there| there.name == plan.into);
     let into = into.ok_or_else(|| BackupError::NoSuchTable(plan.into.clone(), "in the cluster"))?;
-    if items
-        .iter()
-        .any(|item| item.sort_key.is_some() != into.definition.sort_keys)
-    {
+    if items.iter().any(|item| item.sort_key.is_some() != into.definition.sort_keys) {
         return Err(BackupError::Unfit(format!(
             "the items have sort keys and the table {} has none, or the other way round",
             plan.into
@@ -101,15 +95,8 @@ pub fn write(
             Some(view) => operate(plan, source, ends, item, view)?,
             None => put(plan, source, ends, item)?,
         };
-        done.push(Done {
-            name: item.name(),
-            deed,
-        });
-        watch(&crate::Progress {
-            what: plan.into.clone(),
-            items: done.len() as u64,
-            bytes: 0,
-        });
+        done.push(Done { name: item.name(), deed });
+        watch(&crate::Progress { what: plan.into.clone(), items: done.len() as u64, bytes: 0 });
     }
     Ok(done)
 }
@@ -121,10 +108,9 @@ fn wanted(plan: &LiveRestorePlan, file: &File<'_>) -> Result<(Vec<Item>, Vec<Don
     let mut damaged = Vec::new();
     for found in of_key(file, &plan.table, &plan.partition_key)? {
         match found {
-            Found::Damaged { name, why, .. } => damaged.push(Done {
-                name,
-                deed: Deed::Damaged(why),
-            }),
+            Found::Damaged { name, why, .. } => {
+                damaged.push(Done { name, deed: Deed::Damaged(why) })
+            }
             Found::Whole(kept) => {
                 let sort_key = kept.item.sort_key.as_ref().map(Field::as_bytes);
                 let is_wanted = plan.sort_key.is_none() || plan.sort_key.as_deref() == sort_key;
@@ -179,11 +165,7 @@ fn put(
             let versions = set.siblings().map(|(_, version)| version);
             let versions = versions.filter_map(|version| {
                 let ends = kinfold_api::siblings::end(version.ends_us());
-                Some((
-                    version.value.as_ref()?.to_vec(),
-                    version.content_type.to_string(),
-                    ends,
-                ))
+                Some((version.value.as_ref()?.to_vec(), version.content_type.to_string(), ends))
             });
             versions.collect()
         }
@@ -232,10 +214,7 @@ fn operate(
         return Ok(Deed::Expired);
     };
     let parsed = |bytes: &[u8]| serde_json::from_slice::<Value>(bytes).unwrap_or_default();
-    let then = item
-        .value
-        .as_ref()
-        .map_or(Value::Null, |value| parsed(value.as_bytes()));
+    let then = item.value.as_ref().map_or(Value::Null, |value| parsed(value.as_bytes()));
     let there = present(plan, source, item)?;
     let now = match &there.found {
         Seen::Value(value) => parsed(&value.bytes),

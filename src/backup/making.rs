@@ -21,13 +21,7 @@ pub fn majority(n: u32, cluster: &Cluster) -> u32 {
 
 /// How to read a part of a table to learn which items it has.
 pub fn states<'a>(cluster: &Cluster, table: &'a str, n: u32, segment: (u32, u32)) -> Part<'a> {
-    Part {
-        table,
-        segment,
-        r: majority(n, cluster),
-        states: true,
-        buckets: None,
-    }
+    Part { table, segment, r: majority(n, cluster), states: true, buckets: None }
 }
 
 /// Whether an existing table has no items.
@@ -86,9 +80,7 @@ pub fn make(
         }
     }
     let module = wanted.latest.module.as_ref();
-    let module = module
-        .map(|digest| verify::module(file, digest))
-        .transpose()?;
+    let module = module.map(|digest| verify::module(file, digest)).transpose()?;
     let reconciler = json.get("reconciler").and_then(Value::as_str);
     match module.flatten().zip(reconciler.map(str::to_owned)) {
         // The reconciler had been deleted when the backup was made.
@@ -104,9 +96,7 @@ pub fn make(
             // The cluster may have the same module under another name.
             let module = Module { name, ..module };
             let known = source.digests(&module.name)?;
-            let has_it = known
-                .as_ref()
-                .is_some_and(|(_, all)| all.contains(&module.digest));
+            let has_it = known.as_ref().is_some_and(|(_, all)| all.contains(&module.digest));
             if !has_it {
                 source.add_module(&module)?;
             }
@@ -146,10 +136,7 @@ mod tests {
     #[test]
     fn a_table_gets_as_many_copies_as_there_are_nodes_to_read_them() {
         let fewer = |table: Value, members: u32| {
-            let cluster = Cluster {
-                members,
-                ..Cluster::default()
-            };
+            let cluster = Cluster { members, ..Cluster::default() };
             let json = table.as_object().expect("an object").clone();
             fewer_copies(&json, &cluster).expect("a definition")
         };

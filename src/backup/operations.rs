@@ -39,9 +39,7 @@ static WAYS: [Way; 4] = [
     // A number.
     Way {
         back: |then, now| {
-            let missing = then
-                .as_i64()?
-                .checked_sub(now.as_i64().unwrap_or_default())?;
+            let missing = then.as_i64()?.checked_sub(now.as_i64().unwrap_or_default())?;
             let add = json!({"add": missing});
             Some((missing != 0).then_some(add).into_iter().collect())
         },
@@ -64,11 +62,7 @@ static WAYS: [Way; 4] = [
 fn lacking(then: &Value, now: &Value) -> Option<Map<String, Value>> {
     let had = then.as_object()?.iter();
     let lacks = had.filter(|(name, value)| now.get(name) != Some(value));
-    Some(
-        lacks
-            .map(|(name, value)| (name.clone(), value.clone()))
-            .collect(),
-    )
+    Some(lacks.map(|(name, value)| (name.clone(), value.clone())).collect())
 }
 
 /// A name that an object does not have.
@@ -118,10 +112,8 @@ mod tests {
 
     /// The result of a built-in for operations on nothing.
     fn made(name: &str) -> impl Fn(&[Value]) -> Option<Value> {
-        let (_, bytes) = built_ins()
-            .iter()
-            .find(|(built_in, _)| *built_in == name)
-            .expect("a built-in");
+        let (_, bytes) =
+            built_ins().iter().find(|(built_in, _)| *built_in == name).expect("a built-in");
         let module = Module {
             name: "mine".to_owned(),
             digest: crate::protocol::catalog::Digest::of(bytes).to_string(),
@@ -147,12 +139,7 @@ mod tests {
             ("or-cart", json!({"a": 2}), json!({"a": 2}), json!([])),
             ("pn-counter", json!(7), json!(10), json!([{"add": -3}])),
             ("pn-counter", json!(7), json!(null), json!([{"add": 7}])),
-            (
-                "or-set",
-                json!([1, "a"]),
-                json!([1, 2]),
-                json!([{"add_all": ["a"]}]),
-            ),
+            ("or-set", json!([1, "a"]), json!([1, 2]), json!([{"add_all": ["a"]}])),
             (
                 "lww-map",
                 json!({"a": 1, "b": 2}),

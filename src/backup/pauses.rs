@@ -22,9 +22,7 @@ pub struct Pauses {
 impl Pauses {
     /// Begins the work.
     pub fn begin() -> Self {
-        Pauses {
-            since: Stopwatch::start(),
-        }
+        Pauses { since: Stopwatch::start() }
     }
 
     /// Called after each item: pauses if it is time to.

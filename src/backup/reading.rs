@@ -63,9 +63,8 @@ impl Job<'_> {
     /// Tells whether a key of the file is in the buckets to read.
     fn filter(&self) -> impl Fn(&ItemKey) -> bool {
         let (id, buckets) = (self.table.id, &self.buckets);
-        let buckets = buckets
-            .as_ref()
-            .map(|(width, wanted)| Buckets::new(*width, (**wanted).clone()));
+        let buckets =
+            buckets.as_ref().map(|(width, wanted)| Buckets::new(*width, (**wanted).clone()));
         move |key: &ItemKey| match (&buckets, id) {
             (Some(buckets), Some(id)) => {
                 let (_, partition_key, sort_key) = key.parts();
@@ -200,9 +199,7 @@ impl Reader<'_> {
     /// The partition of an item. Pages go through the partitions in order.
     fn place(&self, table: &str, key: &ItemKey) -> u32 {
         let (_, partition_key, _) = key.parts();
-        Position::of(table, &partition_key)
-            .partition(self.cluster.partitions)
-            .0
+        Position::of(table, &partition_key).partition(self.cluster.partitions).0
     }
 
     /// The file's items in a part, after the first of these two items and up to the second, which
@@ -246,10 +243,7 @@ impl Reader<'_> {
                 let id = row.get(2)?;
                 let known_state = stored.query_row([id], |row| {
                     let state = row.get_ref(0)?.as_blob()?.try_into();
-                    Ok((
-                        state.unwrap_or_default(),
-                        sum_of(row.get_ref(1)?.as_blob()?),
-                    ))
+                    Ok((state.unwrap_or_default(), sum_of(row.get_ref(1)?.as_blob()?)))
                 });
                 // An item that is missing in the file has no state, and is written anew.
                 let (state, checksum) = known_state.optional()?.unwrap_or_default();
@@ -294,10 +288,7 @@ impl Reader<'_> {
                 Ok(_) => {}
             }
         }
-        BackupError::Unreadable {
-            table: part.table.to_owned(),
-            partitions: unreadable,
-        }
+        BackupError::Unreadable { table: part.table.to_owned(), partitions: unreadable }
     }
 }
 

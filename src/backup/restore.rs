@@ -132,12 +132,8 @@ pub fn restore(
     let (backup, finished_at, mut names) = names(&file, plan)?;
     let gone = names.extract_if(.., |(_, latest)| plan.table.is_none() && latest.is_gone);
     let gone = gone.map(|(name, _)| name).collect();
-    let mut report = Report {
-        finished_at,
-        gone,
-        damaged: damage(&file, &names, watch)?,
-        ..Report::default()
-    };
+    let mut report =
+        Report { finished_at, gone, damaged: damage(&file, &names, watch)?, ..Report::default() };
     if !plan.skip_damaged && !report.damaged.is_empty() {
         return Err(damaged(&report.damaged));
     }
@@ -164,13 +160,7 @@ pub fn restore(
         identity,
     };
     let targets = restore.targets(&there, names)?;
-    let filling = Filling {
-        plan,
-        file: &file,
-        cluster: &cluster,
-        clock,
-        sources,
-    };
+    let filling = Filling { plan, file: &file, cluster: &cluster, clock, sources };
     if plan.dry_run {
         for target in &targets {
             report.tables.push(rehearse(&filling, target)?);
@@ -193,10 +183,7 @@ fn restore_keys(
     file: &File<'_>,
     finished_at: String,
 ) -> Result<Report, BackupError> {
-    let mut report = Report {
-        finished_at,
-        ..Report::default()
-    };
+    let mut report = Report { finished_at, ..Report::default() };
     check_frame(file, plan)?;
     let clock = check_clusters(sources, &sources[0].cluster()?.id, PATIENCE)?;
     keys::bring(file, &sources[0], clock, &mut report)?;
@@ -206,15 +193,10 @@ fn restore_keys(
 /// What a table's report would say, if the cluster took every item.
 fn rehearse(filling: &Filling<'_>, target: &Target) -> Result<Restored, BackupError> {
     let mut restored = target.begin(filling.cluster)?;
-    history::each_item(
-        filling.file,
-        &target.name,
-        &target.latest,
-        &mut |key, set| {
-            restored.take(filling.plan, (key, set), filling.clock.now_us());
-            Ok(())
-        },
-    )?;
+    history::each_item(filling.file, &target.name, &target.latest, &mut |key, set| {
+        restored.take(filling.plan, (key, set), filling.clock.now_us());
+        Ok(())
+    })?;
     Ok(restored)
 }
 
@@ -254,11 +236,7 @@ impl Report {
     ) -> Result<Option<T>, BackupError> {
         let name = target.to.clone();
         if let Some(silence) = self.failed.iter().find(|failed| failed.is_silence) {
-            let failed = Failed {
-                name,
-                is_closed,
-                ..silence.clone()
-            };
+            let failed = Failed { name, is_closed, ..silence.clone() };
             self.failed.push(failed);
             return Ok(None);
         }
@@ -345,10 +323,7 @@ fn check_frame(file: &File<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
 
 /// Refuses a file where a module of these tables is damaged.
 fn check_modules(file: &File<'_>, names: &[(String, Latest)]) -> Result<(), BackupError> {
-    for digest in names
-        .iter()
-        .filter_map(|(_, latest)| latest.module.as_ref())
-    {
+    for digest in names.iter().filter_map(|(_, latest)| latest.module.as_ref()) {
         verify::module(file, digest)?;
     }
     Ok(())
@@ -359,9 +334,7 @@ pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), B
     let backups = || -> rusqlite::Result<Vec<(i64, String)>> {
         let sql = "SELECT backup, finished_at FROM backups ORDER BY backup DESC";
         let mut backups = file.connection.prepare(sql)?;
-        backups
-            .query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?
-            .collect()
+        backups.query_map([], |row| Ok((row.get(0)?, row.get(1)?)))?.collect()
     };
     let backups = file.read(backups())?;
     let oldest = backups.last().cloned();
@@ -418,17 +391,11 @@ fn damage(
     names: &[(String, Latest)],
     watch: Watcher<'_>,
 ) -> Result<Vec<(String, String)>, BackupError> {
-    let runs: BTreeMap<&str, i64> = names
-        .iter()
-        .map(|(name, it)| (&**name, it.backup))
-        .collect();
+    let runs: BTreeMap<&str, i64> = names.iter().map(|(name, it)| (&**name, it.backup)).collect();
     let oldest = runs.values().copied().min().unwrap_or_default();
     let mut damaged = Vec::new();
     let mut fitness = Fitness::of(names);
-    let mut progress = Progress {
-        what: "checking the file".to_owned(),
-        ..Progress::default()
-    };
+    let mut progress = Progress { what: "checking the file".to_owned(), ..Progress::default() };
     each(file, None, &mut |found| {
         progress.items += 1;
         if progress.items.is_multiple_of(TOLD_EVERY) {
@@ -438,9 +405,7 @@ fn damage(
             Found::Damaged { until, .. } if until.is_some_and(|until| until <= oldest) => {}
             Found::Damaged { name, why, .. } if fitness.has(&name) => damaged.push((name, why)),
             Found::Whole(kept)
-                if runs
-                    .get(&*kept.item.table)
-                    .is_some_and(|run| kept.was_there(*run)) =>
+                if runs.get(&*kept.item.table).is_some_and(|run| kept.was_there(*run)) =>
             {
                 let why = fitness.check(&kept.item);
                 damaged.extend(why.map(|why| (kept.item.name(), why.to_owned())));
@@ -456,11 +421,8 @@ fn damage(
 }
 
 fn damaged(damaged: &[(String, String)]) -> BackupError {
-    let named: Vec<String> = damaged
-        .iter()
-        .take(NAMED)
-        .map(|(name, why)| format!("{name} ({why})"))
-        .collect();
+    let named: Vec<String> =
+        damaged.iter().take(NAMED).map(|(name, why)| format!("{name} ({why})")).collect();
     let more = match damaged.len().saturating_sub(NAMED) {
         0 => String::new(),
         more => format!(" and {more} more"),

@@ -194,9 +194,7 @@ fn run_once(
 }
 
 fn refuse_other(old: &File<'_>, cluster: &Cluster) -> Result<(), BackupError> {
-    let theirs = old
-        .note("cluster")?
-        .ok_or_else(|| BackupError::Empty(old.path.to_owned()))?;
+    let theirs = old.note("cluster")?.ok_or_else(|| BackupError::Empty(old.path.to_owned()))?;
     match theirs == cluster.id {
         true => Ok(()),
         false => Err(BackupError::OtherCluster {
@@ -238,16 +236,8 @@ fn choose(
     let tables = all.iter().filter(is_wanted).filter(is_whole).cloned();
     let tables = tables.map(|found| {
         let module = source.module_of(&found)?;
-        let view = View::new(
-            &found.name,
-            found.definition.clone(),
-            module.as_ref(),
-            &mut ready,
-        )?;
-        let before = old
-            .map(|old| join::latest(old, &found.name))
-            .transpose()?
-            .flatten();
+        let view = View::new(&found.name, found.definition.clone(), module.as_ref(), &mut ready)?;
+        let before = old.map(|old| join::latest(old, &found.name)).transpose()?.flatten();
         let digest = module.as_ref().map(|module| module.digest.clone());
         let is_same = before.is_some_and(|before| before.module == digest);
         let n = found.definition.n;
@@ -289,13 +279,7 @@ fn table_id(
     cluster: &Cluster,
     r: u32,
 ) -> Result<Option<TableId>, BackupError> {
-    let part = Part {
-        table,
-        segment: (1, cluster.partitions),
-        r,
-        states: false,
-        buckets: None,
-    };
+    let part = Part { table, segment: (1, cluster.partitions), r, states: false, buckets: None };
     let sums = source.sums(&part)?;
     Ok(sums.first().map(|sums| sums.table))
 }
@@ -330,9 +314,7 @@ fn prepare(
     let first_id = match old {
         None => 1,
         Some(old) => {
-            let last = old
-                .connection
-                .query_row("SELECT max(id) FROM stored", [], |row| row.get(0));
+            let last = old.connection.query_row("SELECT max(id) FROM stored", [], |row| row.get(0));
             let last: Option<i64> = old.read(last)?;
             last.unwrap_or(0) + 1
         }
@@ -417,13 +399,7 @@ fn read_all(
         for source in sources {
             let (send, next, is_over) = (send.clone(), &next, &is_over);
             scope.spawn(move || {
-                let reader = Reader {
-                    source,
-                    cluster,
-                    old,
-                    is_over,
-                    send,
-                };
+                let reader = Reader { source, cluster, old, is_over, send };
                 reader.work(jobs, next);
             });
         }
@@ -458,13 +434,7 @@ fn job<'t>(
         Some(progress) => progress,
         None => (None, None),
     };
-    Ok(Some(Job {
-        table,
-        segment,
-        buckets,
-        cursor,
-        after,
-    }))
+    Ok(Some(Job { table, segment, buckets, cursor, after }))
 }
 
 /// Writes the batches as they come, and counts their items.
@@ -478,9 +448,7 @@ fn collect(
         Ok(text.parse().unwrap_or(1))
     };
     let backup = number("backup")?;
-    let last = new
-        .connection
-        .query_row("SELECT max(id) FROM places", [], |row| row.get(0));
+    let last = new.connection.query_row("SELECT max(id) FROM places", [], |row| row.get(0));
     let last: Option<i64> = new.read(last)?;
     let mut next_id = last.map_or(number("first_id")?, |last| last + 1);
     let mut progress = Progress::default();
@@ -550,11 +518,7 @@ fn write(new: &File<'_>, batch: &Batch, backup: i64, next_id: &mut i64) -> rusql
     for (id, place, key) in &batch.gone {
         gone.execute((id, &batch.table, place, key.as_bytes()))?;
     }
-    let (place, key) = batch
-        .after
-        .as_ref()
-        .map(|(place, key)| (*place, key.as_bytes()))
-        .unzip();
+    let (place, key) = batch.after.as_ref().map(|(place, key)| (*place, key.as_bytes())).unzip();
     connection
         .prepare_cached(
             "INSERT OR REPLACE INTO progress (table_name, segment, cursor, place, item_key)

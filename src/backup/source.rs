@@ -107,20 +107,12 @@ impl Part<'_> {
 impl Source {
     /// Sends requests through this client. Do not use it on a thread of the runtime itself.
     pub fn new(client: Client, runtime: Handle) -> Self {
-        Source {
-            client,
-            runtime,
-            max_tries: MAX_TRIES,
-            in_background: true,
-        }
+        Source { client, runtime, max_tries: MAX_TRIES, in_background: true }
     }
 
     /// The same source, for work that clients wait for: it goes beside their requests.
     pub fn urgent(&self) -> Self {
-        Source {
-            in_background: false,
-            ..self.clone()
-        }
+        Source { in_background: false, ..self.clone() }
     }
 
     /// Says at which pace nodes carry out a request for copies.
@@ -159,10 +151,7 @@ impl Source {
 
     /// The same source, without repeated tries.
     pub fn impatient(&self) -> Self {
-        Source {
-            max_tries: 1,
-            ..self.clone()
-        }
+        Source { max_tries: 1, ..self.clone() }
     }
 
     /// Sends a request whose answer must be a success, and repeats it while its failure may pass.
@@ -174,9 +163,7 @@ impl Source {
             let (error, wait) = match sent {
                 Ok(reply) if reply.status.is_success() => return Ok(reply),
                 Ok(reply) => {
-                    let after = reply
-                        .header("retry-after")
-                        .and_then(|text| text.parse().ok());
+                    let after = reply.header("retry-after").and_then(|text| text.parse().ok());
                     let (what, problem) = (what.to_owned(), Box::new(reply.problem()));
                     let wait = after.map_or(WAIT, Duration::from_secs);
                     (BackupError::Refused { what, problem }, wait)
@@ -241,11 +228,7 @@ impl Source {
         let tables = tables.map(|table| {
             let json = table.as_object().cloned().unwrap_or_default();
             let name = json.get("name").and_then(Value::as_str).unwrap_or_default();
-            Ok(Found {
-                name: name.to_owned(),
-                definition: definition(&json)?,
-                json,
-            })
+            Ok(Found { name: name.to_owned(), definition: definition(&json)?, json })
         });
         tables.collect()
     }
@@ -263,11 +246,7 @@ impl Source {
             }
             other => other?,
         };
-        let pinned = table
-            .definition
-            .reconciler_digest
-            .as_ref()
-            .map(Digest::to_string);
+        let pinned = table.definition.reconciler_digest.as_ref().map(Digest::to_string);
         let current = shown["digest"].as_str().unwrap_or_default().to_owned();
         let digest = pinned.unwrap_or(current);
         let versions = shown["versions"].as_array().into_iter().flatten();
@@ -304,10 +283,7 @@ impl Source {
         if let Some(cursor) = cursor {
             request = request.query("cursor", cursor);
         }
-        self.pieces(
-            &format!("reading table {}", part.table),
-            self.paced(request),
-        )
+        self.pieces(&format!("reading table {}", part.table), self.paced(request))
     }
 
     /// Where a table's history has all that was done so far.
@@ -381,8 +357,7 @@ impl Source {
             .query("w", &w.to_string())
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = request.content_type(MEDIA_TYPE)?;
-        self.send(&format!("restoring table {table}"), request)
-            .map(drop)
+        self.send(&format!("restoring table {table}"), request).map(drop)
     }
 
     /// Sends items to a table that this run fills from another one.
@@ -391,16 +366,14 @@ impl Source {
             .query("run", run)
             .query("timeout_ms", PAGE_TIMEOUT_MS);
         let request = self.paced(request.content_type(MEDIA_TYPE)?);
-        self.send(&format!("filling table {table}"), request)
-            .map(drop)
+        self.send(&format!("filling table {table}"), request).map(drop)
     }
 
     /// Makes a table, or gives an empty one another definition.
     pub fn set_table(&self, name: &str, json: &Map<String, Value>) -> Result<(), BackupError> {
         let request = Request::put(path_of(name), Value::Object(json.clone()).to_string());
         let what = format!("making table {name}");
-        self.send(&what, request.content_type("application/json")?)
-            .map(drop)
+        self.send(&what, request.content_type("application/json")?).map(drop)
     }
 
     /// Deletes a table.
@@ -482,8 +455,7 @@ impl Source {
             .query("current", "false")
             .query("accept", "unlawful")
             .content_type("application/wasm")?;
-        self.send(&format!("adding the reconciler {}", module.name), request)
-            .map(drop)
+        self.send(&format!("adding the reconciler {}", module.name), request).map(drop)
     }
 }
 

@@ -34,10 +34,8 @@ pub fn ask_sums(
         .filter(|table| !table.found.definition.is_strict())
         .filter(|table| table.since.is_none())
         .filter(|table| table.r >= majority(table.found.definition.n, cluster));
-    let asked: BTreeMap<u32, &Table> = tables
-        .clone()
-        .map(|table| (table.found.definition.n, table))
-        .collect();
+    let asked: BTreeMap<u32, &Table> =
+        tables.clone().map(|table| (table.found.definition.n, table)).collect();
     let segments = cluster.partitions.min(SEGMENTS);
     let all = Mutex::new(AllSums::new());
     for (&copies, table) in &asked {
@@ -67,9 +65,7 @@ pub fn ask_sums(
                         break;
                     }
                 }
-                all.lock()
-                    .unwrap_or_else(PoisonError::into_inner)
-                    .extend(known);
+                all.lock().unwrap_or_else(PoisonError::into_inner).extend(known);
             }
         };
         std::thread::scope(|scope| {
@@ -105,9 +101,7 @@ fn keep_sums(new: &File<'_>, all: &AllSums) -> Result<(), BackupError> {
 /// The checksums in a file.
 pub fn kept_sums(file: &File<'_>) -> Result<AllSums, BackupError> {
     let read = || -> rusqlite::Result<AllSums> {
-        let mut sums = file
-            .connection
-            .prepare("SELECT copies, partition, sums FROM sums")?;
+        let mut sums = file.connection.prepare("SELECT copies, partition, sums FROM sums")?;
         let mut rows = sums.query([])?;
         let mut all = AllSums::new();
         while let Some(row) = rows.next()? {

@@ -96,10 +96,7 @@ pub fn verify(path: &Path, watch: Watcher<'_>) -> Result<Report, BackupError> {
         newest(&file)?.ok_or_else(|| BackupError::Empty(path.to_owned()))?;
     let mut report = Report::default();
     check_pages(&file, &mut report)?;
-    let mut views = Views {
-        damaged: check_frame(&file, &mut report)?,
-        ..Views::default()
-    };
+    let mut views = Views { damaged: check_frame(&file, &mut report)?, ..Views::default() };
     let count = tell_backups(&file, newest_backup, &mut report)?;
     let tables = tables(&file, i64::MAX)?;
     for (name, latest) in &tables {
@@ -291,10 +288,7 @@ fn view_of(
         return Ok(None);
     };
     let json = serde_json::from_str(&latest.definition).unwrap_or_default();
-    let module = latest
-        .module
-        .map(|digest| module(file, &digest))
-        .transpose()?;
+    let module = latest.module.map(|digest| module(file, &digest)).transpose()?;
     let view = View::new(table, definition(&json)?, module.flatten().as_ref(), ready)?;
     Ok(Some(view))
 }
@@ -363,8 +357,7 @@ pub fn each(
     let gone = || -> rusqlite::Result<Vec<i64>> {
         let gone = "SELECT id FROM places WHERE id NOT IN (SELECT id FROM stored) LIMIT ?1";
         let mut gone = file.connection.prepare(gone)?;
-        gone.query_map([MAX_NAMED as i64], |row| row.get(0))?
-            .collect()
+        gone.query_map([MAX_NAMED as i64], |row| row.get(0))?.collect()
     };
     for id in file.read(gone())? {
         visit(lost(file, id, "it is gone from the file"))?;
@@ -385,8 +378,7 @@ fn ids(
     };
     let next = format!("SELECT id FROM {place} WHERE id > ?1 {wanted} ORDER BY id LIMIT ?2");
     let mut next = file.connection.prepare_cached(&next)?;
-    next.query_map((after, TOGETHER, table), |row| row.get(0))?
-        .collect()
+    next.query_map((after, TOGETHER, table), |row| row.get(0))?.collect()
 }
 
 /// The item with this id, as of the newest backup or an earlier one.
@@ -455,9 +447,7 @@ fn lost(file: &File<'_>, id: i64, why: &str) -> Found {
         [id],
         |row| Ok((row.get::<_, String>(0)?, row.get::<_, Vec<u8>>(1)?)),
     );
-    let name = named
-        .ok()
-        .and_then(|(table, key)| Some(name_of(&table, &ItemKey::decode(&key)?)));
+    let name = named.ok().and_then(|(table, key)| Some(name_of(&table, &ItemKey::decode(&key)?)));
     Found::Damaged {
         name: name.unwrap_or_else(|| format!("item {id}")),
         why: why.to_owned(),

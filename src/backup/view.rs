@@ -51,10 +51,8 @@ impl Ready {
             let built_in = module.built_in;
             Ok((Arc::new(trial), ModuleInfo { built_in, ..info }))
         };
-        let ready = prepare().map_err(|source| BackupError::Module {
-            digest: module.digest.clone(),
-            source,
-        })?;
+        let ready = prepare()
+            .map_err(|source| BackupError::Module { digest: module.digest.clone(), source })?;
         self.0.insert(module.digest.clone(), ready.clone());
         Ok(ready)
     }
@@ -166,10 +164,7 @@ impl View {
         };
         let bodies = operations.iter().map(Value::to_string);
         match trial.operate(&request, bodies.map(Bytes::from)) {
-            GuestReply::Done {
-                value: Some(state),
-                view: Some(view),
-            } => Some((state, view.body)),
+            GuestReply::Done { value: Some(state), view: Some(view) } => Some((state, view.body)),
             _ => None,
         }
     }

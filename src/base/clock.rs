@@ -27,9 +27,7 @@ impl SystemClock {
     /// A clock whose monotonic time begins at this call.
     #[allow(clippy::disallowed_methods)]
     pub fn new() -> Self {
-        SystemClock {
-            started: Instant::now(),
-        }
+        SystemClock { started: Instant::now() }
     }
 }
 
@@ -42,9 +40,7 @@ impl Default for SystemClock {
 impl Clock for SystemClock {
     #[allow(clippy::disallowed_methods)]
     fn now(&self) -> Now {
-        let wall = SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .unwrap_or_default();
+        let wall = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         Now {
             wall_us: u64::try_from(wall.as_micros()).unwrap_or(u64::MAX),
             monotonic_ms: u64::try_from(self.started.elapsed().as_millis()).unwrap_or(u64::MAX),
@@ -63,9 +59,7 @@ impl Stopwatch {
     /// A stopwatch that starts at this call.
     #[allow(clippy::disallowed_methods)]
     pub fn start() -> Self {
-        Stopwatch {
-            started: Instant::now(),
-        }
+        Stopwatch { started: Instant::now() }
     }
 
     /// How long ago it was started, in milliseconds.

@@ -81,10 +81,7 @@ impl Held {
     }
 
     fn of(id: Id, file: &Arc<File>) -> Self {
-        Held {
-            id,
-            file: Some(file.clone()),
-        }
+        Held { id, file: Some(file.clone()) }
     }
 }
 
@@ -100,9 +97,7 @@ impl Drop for Held {
     fn drop(&mut self) {
         let mut open = open_files();
         drop(self.file.take());
-        let is_last = open
-            .get(&self.id)
-            .is_some_and(|file| Arc::strong_count(file) == 1);
+        let is_last = open.get(&self.id).is_some_and(|file| Arc::strong_count(file) == 1);
         if is_last {
             open.remove(&self.id);
         }

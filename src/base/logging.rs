@@ -46,10 +46,7 @@ pub enum LoggingError {
     #[error(
         "{filter:?} is no log filter ({source}); write one like \"info\" or \"warn,kinfold=debug\""
     )]
-    BadFilter {
-        filter: String,
-        source: tracing_subscriber::filter::ParseError,
-    },
+    BadFilter { filter: String, source: tracing_subscriber::filter::ParseError },
     #[error("the process has a log already")]
     AlreadySet,
     #[error("the process has no log")]
@@ -136,10 +133,7 @@ pub fn mistake(filter: &str) -> Option<String> {
 
 fn parse(filter: &str) -> Result<EnvFilter, LoggingError> {
     let parsed = EnvFilter::builder().parse(with_crates(&with_levels(filter)));
-    parsed.map_err(|source| LoggingError::BadFilter {
-        filter: filter.to_owned(),
-        source,
-    })
+    parsed.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
 }
 
 /// Whether this is a filter.
@@ -272,9 +266,7 @@ mod tests {
 
     #[test]
     fn a_bad_filter_says_how_to_write_one() {
-        let text = init("kinfold=loud", LogFormat::Text)
-            .unwrap_err()
-            .to_string();
+        let text = init("kinfold=loud", LogFormat::Text).unwrap_err().to_string();
         assert!(text.contains("\"info\""), "{text}");
         assert_eq!(text.lines().count(), 1, "{text}");
     }

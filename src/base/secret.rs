@@ -93,25 +93,17 @@ impl Secrets {
 
     /// Reads the secrets from a file.
     pub fn read(path: &Path) -> Result<Self, SecretError> {
-        let unreadable = |reason| SecretError::Unreadable {
-            path: path.to_owned(),
-            reason,
-        };
+        let unreadable = |reason| SecretError::Unreadable { path: path.to_owned(), reason };
         let found = std::fs::metadata(path).map_err(unreadable)?;
         // A file that root shares with a group is meant to be read by that group: Kubernetes and
         // systemd hand out secrets in this way.
         let is_of_root = found.uid() == 0;
         let others = if is_of_root { 0o007 } else { 0o077 };
         if found.mode() & others != 0 {
-            return Err(SecretError::Open {
-                path: path.to_owned(),
-                is_of_root,
-            });
+            return Err(SecretError::Open { path: path.to_owned(), is_of_root });
         }
         if found.len() > MAX_FILE_BYTES {
-            return Err(SecretError::TooMany {
-                path: path.to_owned(),
-            });
+            return Err(SecretError::TooMany { path: path.to_owned() });
         }
         let bytes = std::fs::read(path).map_err(unreadable)?;
         let text = text::as_utf8(&bytes).map_err(|error| unreadable(io::Error::other(error)))?;
@@ -125,10 +117,7 @@ impl Secrets {
             let decoded = BASE64.decode(line).ok();
             decoded
                 .and_then(|bytes| bytes.try_into().ok())
-                .ok_or_else(|| SecretError::Malformed {
-                    path: path.to_owned(),
-                    line: number,
-                })
+                .ok_or_else(|| SecretError::Malformed { path: path.to_owned(), line: number })
         });
         let secrets = secrets.collect::<Result<Vec<[u8; 32]>, _>>()?;
         let path = path.to_owned();
@@ -212,10 +201,7 @@ impl Shared {
 
     /// The secrets that count at present.
     pub fn get(&self) -> Arc<Secrets> {
-        self.0
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// Replaces the secrets. Returns whether the new ones differ.
@@ -268,12 +254,7 @@ mod tests {
         let dir = std::env::temp_dir().join(format!("kinfold-secret-{}", std::process::id()));
         std::fs::write(&dir, secrets(&[1]).line()).expect("written");
         let is_root = std::fs::metadata(&dir).expect("there").uid() == 0;
-        for (mode, fits) in [
-            (0o600, true),
-            (0o400, true),
-            (0o640, is_root),
-            (0o604, false),
-        ] {
+        for (mode, fits) in [(0o600, true), (0o400, true), (0o640, is_root), (0o604, false)] {
             let permissions = std::fs::Permissions::from_mode(mode);
             std::fs::set_permissions(&dir, permissions).expect("mine");
             let read = Secrets::read(&dir);

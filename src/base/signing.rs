@@ -92,11 +92,7 @@ mod tests {
     #[test]
     fn a_signature_is_good_for_what_it_says() {
         let secrets = Secrets::one([1; 32]);
-        let signed = Signed {
-            method: "POST",
-            path: "/v1/access/keys?a=b",
-            body: b"{}",
-        };
+        let signed = Signed { method: "POST", path: "/v1/access/keys?a=b", body: b"{}" };
         let now_us = 1_700_000_000_000_000;
         let header = signed.sign(&secrets, now_us, &[7; 16]);
         let check = |signed: Signed<'_>, at_us| signed.check(&secrets, at_us, &header);
@@ -105,33 +101,15 @@ mod tests {
             assert_eq!(check(signed, late), Err(SignatureError::TooOld));
         }
         for other in [
-            Signed {
-                method: "PUT",
-                ..signed
-            },
-            Signed {
-                path: "/v1/access/keys",
-                ..signed
-            },
-            Signed {
-                body: b"{ }",
-                ..signed
-            },
+            Signed { method: "PUT", ..signed },
+            Signed { path: "/v1/access/keys", ..signed },
+            Signed { body: b"{ }", ..signed },
         ] {
             assert_eq!(check(other, now_us), Err(SignatureError::Wrong));
         }
         let others = Secrets::one([2; 32]);
-        assert_eq!(
-            signed.check(&others, now_us, &header),
-            Err(SignatureError::Wrong)
-        );
-        for damaged in [
-            "",
-            SCHEME,
-            "Bearer x",
-            &header[..30],
-            &header.replace('.', ""),
-        ] {
+        assert_eq!(signed.check(&others, now_us, &header), Err(SignatureError::Wrong));
+        for damaged in ["", SCHEME, "Bearer x", &header[..30], &header.replace('.', "")] {
             let error = signed.check(&secrets, now_us, damaged);
             assert_eq!(error, Err(SignatureError::Malformed), "{damaged}");
         }

@@ -80,10 +80,7 @@ mod tests {
     #[test]
     fn what_cannot_be_read_for_sure_is_refused() {
         for bytes in [u16::to_le_bytes, u16::to_be_bytes] {
-            assert_eq!(
-                as_utf8(&utf16("{}", bytes, false)),
-                Err(TextError::Unmarked)
-            );
+            assert_eq!(as_utf8(&utf16("{}", bytes, false)), Err(TextError::Unmarked));
         }
         for half in [&b"\xff\xfe{"[..], b"\xff\xfe\x00\xd8"] {
             assert_eq!(as_utf8(half), Err(TextError::Malformed));

@@ -39,10 +39,7 @@ pub struct Due {
 impl Backlog {
     /// An empty one.
     pub fn new() -> Self {
-        Backlog {
-            due_ns: Mutex::default(),
-            waiting: Semaphore::new(0),
-        }
+        Backlog { due_ns: Mutex::default(), waiting: Semaphore::new(0) }
     }
 
     fn lock(&self) -> MutexGuard<'_, VecDeque<u64>> {

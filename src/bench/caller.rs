@@ -47,10 +47,7 @@ impl Values {
             .take((length_bytes + VALUES) / 8 + 1)
             .flatten()
             .collect::<Vec<u8>>();
-        Values {
-            noise: Bytes::from(noise),
-            length_bytes,
-        }
+        Values { noise: Bytes::from(noise), length_bytes }
     }
 
     /// One of the values, without a copy.
@@ -75,15 +72,9 @@ fn with_causes(error: &dyn std::error::Error) -> String {
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("no connection to {authority}: {source}")]
-    Connect {
-        authority: String,
-        source: std::io::Error,
-    },
+    Connect { authority: String, source: std::io::Error },
     #[error("the connection to {authority} broke: {}", with_causes(source))]
-    Broken {
-        authority: String,
-        source: std::io::Error,
-    },
+    Broken { authority: String, source: std::io::Error },
     #[error("{authority} did not answer within {} s", after.as_secs_f64())]
     TimedOut { authority: String, after: Duration },
     #[error("the name of the table makes a path that HTTP cannot carry")]
@@ -144,10 +135,7 @@ impl Reply {
 
     /// Whether there was not even a connection.
     pub fn is_unconnected(&self) -> bool {
-        matches!(
-            self.failure,
-            Some(Failure::NoAnswer(CallError::Connect { .. }))
-        )
+        matches!(self.failure, Some(Failure::NoAnswer(CallError::Connect { .. })))
     }
 
     /// What went wrong, for people; empty for a success.
@@ -161,11 +149,7 @@ impl Reply {
                 if problem.code.is_empty() {
                     format!("{reason} (HTTP {})", status.as_u16())
                 } else {
-                    let detail = if problem.detail.is_empty() {
-                        reason
-                    } else {
-                        &problem.detail
-                    };
+                    let detail = if problem.detail.is_empty() { reason } else { &problem.detail };
                     format!("{detail} ({})", problem.code)
                 }
             }
@@ -198,10 +182,7 @@ impl Caller {
         patience: Duration,
         first_value: u64,
     ) -> Result<Caller, CallError> {
-        let failed = |source| CallError::Connect {
-            authority: node.address().to_owned(),
-            source,
-        };
+        let failed = |source| CallError::Connect { authority: node.address().to_owned(), source };
         let connection = Connection::open(node).await.map_err(failed)?;
         let host = HeaderValue::from_str(node.address()).map_err(std::io::Error::other);
         Ok(Caller {
@@ -306,9 +287,7 @@ impl Caller {
         body: Bytes,
     ) -> Result<Request<Full<Bytes>>, hyper::http::Error> {
         self.make_room();
-        self.names
-            .write_path(key, &mut self.paths)
-            .expect("there is always room for more bytes");
+        self.names.write_path(key, &mut self.paths).expect("there is always room for more bytes");
         let is_write = method == Method::PUT;
         let path = self.paths.split().freeze();
         let mut request = self.request_to(method, path, body)?;
@@ -358,10 +337,7 @@ impl Caller {
                 }
                 // A node closes a connection after a refusal without reading the body, and one that
                 // was idle. Nothing of this request was sent, so the node did not fail.
-                Err(Failed {
-                    unsent: Some(unsent),
-                    ..
-                }) if !is_fresh => request = *unsent,
+                Err(Failed { unsent: Some(unsent), .. }) if !is_fresh => request = *unsent,
                 Err(Failed { source, .. }) => {
                     return Err(CallError::Broken {
                         authority: self.node.address().to_owned(),
@@ -373,12 +349,10 @@ impl Caller {
     }
 
     async fn connect(&self) -> Result<Connection, CallError> {
-        Connection::open(&self.node)
-            .await
-            .map_err(|source| CallError::Connect {
-                authority: self.node.address().to_owned(),
-                source,
-            })
+        Connection::open(&self.node).await.map_err(|source| CallError::Connect {
+            authority: self.node.address().to_owned(),
+            source,
+        })
     }
 }
 
@@ -392,9 +366,7 @@ pub struct Contexts {
 impl Contexts {
     /// Contexts with this many slots.
     pub fn with_slots(slots: usize) -> Self {
-        Contexts {
-            slots: vec![None; slots],
-        }
+        Contexts { slots: vec![None; slots] }
     }
 
     fn slot(&mut self, key: u64) -> Option<&mut Option<(u64, HeaderValue)>> {
@@ -406,8 +378,7 @@ impl Contexts {
     /// The context in the last answer for this key.
     pub fn get(&mut self, key: u64) -> Option<HeaderValue> {
         let kept = self.slot(key)?.as_ref();
-        kept.filter(|(of, _)| *of == key)
-            .map(|(_, context)| context.clone())
+        kept.filter(|(of, _)| *of == key).map(|(_, context)| context.clone())
     }
 
     /// Keeps a context.
@@ -470,11 +441,7 @@ mod tests {
             (404, "", Outcome::Absent),
             (404, r#"{"code":"not_found"}"#, Outcome::Absent),
             (404, r#"{"code":"no_such_table"}"#, Outcome::Refused),
-            (
-                409,
-                r#"{"code":"too_many_siblings"}"#,
-                Outcome::TooManySiblings,
-            ),
+            (409, r#"{"code":"too_many_siblings"}"#, Outcome::TooManySiblings),
             (429, "", Outcome::Throttled),
             (503, r#"{"code":"overloaded"}"#, Outcome::Overloaded),
             (503, r#"{"code":"quorum_unmet"}"#, Outcome::QuorumUnmet),

@@ -47,14 +47,9 @@ impl Connection {
     /// Connects to a node.
     pub async fn open(node: &Target) -> io::Result<Connection> {
         let stream = node.dial(CONNECT_TIMEOUT).await?;
-        let (sender, driver) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
-        Ok(Connection {
-            sender,
-            driver,
-            is_over: false,
-        })
+        let (sender, driver) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
+        Ok(Connection { sender, driver, is_over: false })
     }
 
     /// Whether the connection can no longer be used.
@@ -65,11 +60,7 @@ impl Connection {
     /// Sends a request and reads its answer. After an error, or if the future is dropped before its
     /// end, the connection can no longer be used.
     pub async fn exchange(&mut self, request: Request<Full<Bytes>>) -> Result<Answer, Failed> {
-        let Connection {
-            sender,
-            driver,
-            is_over,
-        } = self;
+        let Connection { sender, driver, is_over } = self;
         let mut asking = pin!(ask(sender, request));
         poll_fn(|task| {
             if let Poll::Ready(answer) = asking.as_mut().poll(task) {
@@ -106,10 +97,7 @@ pub struct Failed {
 
 impl From<hyper::Error> for Failed {
     fn from(error: hyper::Error) -> Self {
-        Failed {
-            unsent: None,
-            source: io::Error::other(error),
-        }
+        Failed { unsent: None, source: io::Error::other(error) }
     }
 }
 
@@ -118,10 +106,7 @@ async fn ask(
     request: Request<Full<Bytes>>,
 ) -> Result<Answer, Failed> {
     if let Err(error) = sender.ready().await {
-        return Err(Failed {
-            unsent: Some(Box::new(request)),
-            source: io::Error::other(error),
-        });
+        return Err(Failed { unsent: Some(Box::new(request)), source: io::Error::other(error) });
     }
     let answer = sender.try_send_request(request).await;
     let (parts, mut body) = answer
@@ -142,9 +127,7 @@ async fn ask(
     while let Some(frame) = body.frame().await {
         if let (true, Ok(data)) = (is_refusal, frame?.into_data()) {
             let room = MAX_KEPT_BYTES.saturating_sub(answer.refusal.len());
-            answer
-                .refusal
-                .extend_from_slice(&data[..data.len().min(room)]);
+            answer.refusal.extend_from_slice(&data[..data.len().min(room)]);
         }
     }
     Ok(answer)

@@ -74,11 +74,7 @@ impl Zipfian {
     fn with_zeta(items: u64, sum: f64) -> Self {
         let theta = ZIPFIAN_CONSTANT;
         let eta = (1.0 - (2.0 / items as f64).powf(1.0 - theta)) / (1.0 - zeta(0, 2) / sum);
-        Zipfian {
-            items,
-            zeta: sum,
-            eta,
-        }
+        Zipfian { items, zeta: sum, eta }
     }
 
     /// Adds items that have come since. Their number never falls.
@@ -110,12 +106,9 @@ impl Zipfian {
 /// Spreads ranks as YCSB does: FNV-1a over the eight bytes, the low ones first, without the sign,
 /// as in Java.
 fn scatter(rank: u64) -> u64 {
-    let hash = rank
-        .to_le_bytes()
-        .iter()
-        .fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-            (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
-        });
+    let hash = rank.to_le_bytes().iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
+        (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
+    });
     hash.cast_signed().unsigned_abs()
 }
 
@@ -161,10 +154,9 @@ impl Keys {
     pub fn new(distribution: Distribution, items: u64) -> Self {
         assert!(items > 0, "there is something to choose from");
         match distribution {
-            Distribution::Zipfian => Keys::Zipfian {
-                ranks: Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA),
-                items,
-            },
+            Distribution::Zipfian => {
+                Keys::Zipfian { ranks: Zipfian::with_zeta(SCRAMBLED_ITEMS, SCRAMBLED_ZETA), items }
+            }
             Distribution::Uniform => Keys::Uniform,
             Distribution::Latest => Keys::Latest(Zipfian::new(items)),
         }
@@ -219,10 +211,7 @@ mod tests {
         let expected = |rank: usize| (rank as f64 + 1.0).powf(-ZIPFIAN_CONSTANT) / sum;
         let seen = |rank: usize| f64::from(counts[rank]) / f64::from(DRAWS);
         for rank in [0, 1] {
-            assert!(
-                (seen(rank) / expected(rank) - 1.0).abs() < 0.02,
-                "rank {rank}"
-            );
+            assert!((seen(rank) / expected(rank) - 1.0).abs() < 0.02, "rank {rank}");
         }
         // The approximation is accurate for whole ranges of ranks.
         for reach in [0..10, 10..100, 100..1_000] {
@@ -231,10 +220,7 @@ mod tests {
                 wanted += expected(rank);
                 got += seen(rank);
             }
-            assert!(
-                (got / wanted - 1.0).abs() < 0.05,
-                "{reach:?}: {got} for {wanted}"
-            );
+            assert!((got / wanted - 1.0).abs() < 0.05, "{reach:?}: {got} for {wanted}");
         }
     }
 
@@ -274,10 +260,7 @@ mod tests {
             }
             let expected = 1.0 / zeta(0, items);
             let share = f64::from(newest[place]) / 100_000.0;
-            assert!(
-                (share / expected - 1.0).abs() < 0.05,
-                "{items} items: {share}"
-            );
+            assert!((share / expected - 1.0).abs() < 0.05, "{items} items: {share}");
         }
     }
 

@@ -54,13 +54,7 @@ async fn open(plan: &LoadPlan, names: &Arc<Names>, place: usize) -> Result<Calle
 }
 
 fn names(plan: &LoadPlan) -> Arc<Names> {
-    Arc::new(Names::new(
-        &plan.table,
-        plan.has_sort_keys,
-        &plan.query,
-        plan.keys,
-        &plan.run,
-    ))
+    Arc::new(Names::new(&plan.table, plan.has_sort_keys, &plan.query, plan.keys, &plan.run))
 }
 
 /// Whether the first and the last key of the load phase exist: keys are written in order.

@@ -98,11 +98,7 @@ impl LoadPlan {
         if !self.workload.remembers_contexts() {
             return 0;
         }
-        let keepers = if self.shares_contexts {
-            1
-        } else {
-            self.connections
-        };
+        let keepers = if self.shares_contexts { 1 } else { self.connections };
         let keys = usize::try_from(self.keys).unwrap_or(usize::MAX);
         (MAX_CONTEXTS / keepers).clamp(1, keys.max(1))
     }
@@ -118,11 +114,7 @@ pub enum BenchError {
     )]
     Look(String),
     #[error("loading stopped at {loaded} of {keys} keys: {reason}; a later run goes on from there")]
-    Load {
-        loaded: u64,
-        keys: u64,
-        reason: String,
-    },
+    Load { loaded: u64, keys: u64, reason: String },
     #[error(
         "table {table} takes operations only ({reconciler} is a data type); name a table of values with --table, or make one: kinfold table set bench"
     )]
@@ -134,18 +126,11 @@ pub enum BenchError {
     #[error(
         "values of {value_bytes} bytes are over the limit of table {table}, {max_value_bytes} bytes; give less with --value-bytes, or raise it: kinfold table set {table} --max-value-bytes {value_bytes}"
     )]
-    TooLarge {
-        table: String,
-        value_bytes: usize,
-        max_value_bytes: u64,
-    },
+    TooLarge { table: String, value_bytes: usize, max_value_bytes: u64 },
     #[error(
         "table {table} has no sort keys, and workload {workload} lists items by them; make another table: kinfold table set {table}-sorted --sort-keys"
     )]
-    NoSortKeys {
-        table: String,
-        workload: &'static str,
-    },
+    NoSortKeys { table: String, workload: &'static str },
     #[error("--batch goes with --workload put and get")]
     NoBatches,
     #[error("none of {operations} operations was carried out; the first said: {first}")]

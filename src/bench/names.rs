@@ -98,10 +98,7 @@ impl Names {
     ) -> std::fmt::Result {
         let verb = if value.is_some() { "put" } else { "get" };
         let table = serde_json::Value::from(&*self.table);
-        write!(
-            text,
-            "{{\"{verb}\":{{\"table\":{table},\"partition_key\":\""
-        )?;
+        write!(text, "{{\"{verb}\":{{\"table\":{table},\"partition_key\":\"")?;
         self.write_partition_key(key, text)?;
         text.write_str("\"")?;
         if self.has_sort_keys {
@@ -139,9 +136,7 @@ mod tests {
         names.write_list(2_034, 7, &mut list).unwrap();
         assert_eq!(list, "/v1/tables/t/items/bench-2?start=034&limit=7");
         let mut request = BytesMut::new();
-        names
-            .write_request(2_034, Some(b"\0"), &mut request)
-            .unwrap();
+        names.write_request(2_034, Some(b"\0"), &mut request).unwrap();
         let request: serde_json::Value = serde_json::from_slice(&request).unwrap();
         let expected = serde_json::json!({"put": {
             "table": "t", "partition_key": "bench-2", "sort_key": "034", "value_base64": "AA==",

@@ -48,13 +48,7 @@ impl Schedule {
     /// When the rate is not above zero.
     pub fn new(arrivals: Arrivals, per_second: f64, seed: u64) -> Self {
         assert!(per_second > 0.0, "a rate is above zero");
-        Schedule {
-            arrivals,
-            per_second,
-            dice: Dice::from_seed(seed),
-            count: 0,
-            at_s: 0.0,
-        }
+        Schedule { arrivals, per_second, dice: Dice::from_seed(seed), count: 0, at_s: 0.0 }
     }
 
     /// When the next request is due, in nanoseconds after the beginning.
@@ -85,10 +79,7 @@ mod tests {
     #[test]
     fn even_ones_come_like_a_clock() {
         let at_ns = due(Arrivals::Even, 4.0, 1, 4);
-        assert_eq!(
-            at_ns,
-            [250_000_000, 500_000_000, 750_000_000, 1_000_000_000]
-        );
+        assert_eq!(at_ns, [250_000_000, 500_000_000, 750_000_000, 1_000_000_000]);
         // A day later the due time is still exact.
         let mut schedule = Schedule::new(Arrivals::Even, 3.0, 1);
         schedule.count = 3 * 86_400 - 1;
@@ -99,10 +90,7 @@ mod tests {
     #[test]
     fn poisson_ones_come_as_they_like() {
         let at_ns = due(Arrivals::Poisson, 1_000.0, 5, 100_000);
-        let gaps: Vec<f64> = at_ns
-            .windows(2)
-            .map(|two| (two[1] - two[0]) as f64)
-            .collect();
+        let gaps: Vec<f64> = at_ns.windows(2).map(|two| (two[1] - two[0]) as f64).collect();
         let mean = gaps.iter().sum::<f64>() / gaps.len() as f64;
         let variance = gaps.iter().map(|gap| (gap - mean).powi(2)).sum::<f64>() / gaps.len() as f64;
         assert!((mean / 1e6 - 1.0).abs() < 0.02, "{mean}");

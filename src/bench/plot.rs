@@ -66,10 +66,7 @@ const X_TO: f64 = WIDTH - RIGHT;
 fn panels() -> [Panel; 3] {
     let mut top = HEAD + 34.0;
     HEIGHTS.map(|height| {
-        let panel = Panel {
-            top,
-            bottom: top + height,
-        };
+        let panel = Panel { top, bottom: top + height };
         top += height + GAP;
         panel
     })
@@ -105,21 +102,9 @@ impl Svg {
              width=\"{WIDTH}\" height=\"{height}\" role=\"img\" \
              font-family=\"system-ui, -apple-system, 'Segoe UI', 'DejaVu Sans', sans-serif\">\n<style>\n"
         );
-        text.push_str(&style(
-            |(light, _)| light,
-            "#fcfcfb",
-            "#0b0b0b",
-            "#52514e",
-            "#e1e0d9",
-        ));
+        text.push_str(&style(|(light, _)| light, "#fcfcfb", "#0b0b0b", "#52514e", "#e1e0d9"));
         text.push_str("@media (prefers-color-scheme: dark) {\n");
-        text.push_str(&style(
-            |(_, dark)| dark,
-            "#1a1a19",
-            "#ffffff",
-            "#c3c2b7",
-            "#383835",
-        ));
+        text.push_str(&style(|(_, dark)| dark, "#1a1a19", "#ffffff", "#c3c2b7", "#383835"));
         text.push_str("}\n</style>\n<rect class=\"ground\" width=\"100%\" height=\"100%\"/>\n");
         Svg { text }
     }
@@ -130,9 +115,7 @@ impl Svg {
     }
 
     fn put(&mut self, piece: std::fmt::Arguments<'_>) {
-        self.text
-            .write_fmt(piece)
-            .expect("there is always room for more text");
+        self.text.write_fmt(piece).expect("there is always room for more text");
     }
 
     fn words(&mut self, class: &str, anchor: &str, x: f64, y: f64, words: &str) {
@@ -183,9 +166,7 @@ impl Svg {
         self.words("name", "start", 24.0, panel.top - 16.0, title);
         for tick in y.ticks() {
             let at = y.place(tick);
-            self.put(format_args!(
-                "<path class=\"grid\" d=\"M{X_FROM} {at:.1}H{X_TO}\"/>\n"
-            ));
+            self.put(format_args!("<path class=\"grid\" d=\"M{X_FROM} {at:.1}H{X_TO}\"/>\n"));
             self.words("words", "end", X_FROM - 8.0, at + 4.0, &label(tick));
         }
     }
@@ -210,10 +191,7 @@ impl Svg {
                 let step = if place == 0 { 'M' } else { 'L' };
                 path.push_str(&format!("{step}{x:.1} {y:.1}"));
             }
-            self.put(format_args!(
-                "<path class=\"line {}\" d=\"{path}\"/>\n",
-                line.class
-            ));
+            self.put(format_args!("<path class=\"line {}\" d=\"{path}\"/>\n", line.class));
             if let Some((x, y)) = line.points.last() {
                 self.put(format_args!(
                     "<circle class=\"{}\" cx=\"{x:.1}\" cy=\"{y:.1}\" r=\"3.5\"/>\n",
@@ -227,9 +205,7 @@ impl Svg {
         let mut free = panel.top - NAME_HEIGHT;
         for (place, (x, y, line)) in names.iter().enumerate() {
             let lowest = room + NAME_HEIGHT * (place as f64 + 1.0);
-            let at = (y + 4.0)
-                .max(free + NAME_HEIGHT)
-                .min(lowest.max(free + NAME_HEIGHT));
+            let at = (y + 4.0).max(free + NAME_HEIGHT).min(lowest.max(free + NAME_HEIGHT));
             free = at;
             self.words("name", "start", x + 9.0, at, &line.name);
         }
@@ -244,20 +220,11 @@ impl Svg {
                 Some((operation, latencies))
             })
             .collect();
-        let most = carried_out
-            .iter()
-            .map(|(_, latencies)| latencies.len())
-            .max();
+        let most = carried_out.iter().map(|(_, latencies)| latencies.len()).max();
         let rarest = (most.unwrap_or(1) as f64).clamp(100.0, RAREST);
         let x = Axis::exact_log(1.0, rarest, X_FROM, X_TO);
-        let low = carried_out
-            .iter()
-            .map(|(_, latencies)| latencies.min())
-            .min();
-        let high = carried_out
-            .iter()
-            .map(|(_, latencies)| latencies.max())
-            .max();
+        let low = carried_out.iter().map(|(_, latencies)| latencies.min()).min();
+        let high = carried_out.iter().map(|(_, latencies)| latencies.max()).max();
         let y = Axis::log(
             low.unwrap_or(100).max(1) as f64,
             high.unwrap_or(1_000) as f64,
@@ -301,11 +268,8 @@ impl Svg {
     fn seconds(&mut self, panel: Panel, timeline: &[Vec<&Second>]) -> Axis {
         let last = timeline.last().and_then(|group| group.last());
         let x = Axis::exact(last.map_or(1.0, |second| second.at_s), X_FROM, X_TO);
-        let marks: Vec<(f64, String)> = x
-            .ticks()
-            .iter()
-            .map(|tick| (x.place(*tick), format!("{tick}")))
-            .collect();
+        let marks: Vec<(f64, String)> =
+            x.ticks().iter().map(|tick| (x.place(*tick), format!("{tick}"))).collect();
         self.below(panel, &marks, "seconds after the warm-up");
         x
     }
@@ -334,9 +298,7 @@ impl Svg {
         let x = self.seconds(panel, &timeline);
         if plan.rate.is_some() {
             let at = y.place(due);
-            self.put(format_args!(
-                "<path class=\"due\" d=\"M{X_FROM} {at:.1}H{X_TO}\"/>\n"
-            ));
+            self.put(format_args!("<path class=\"due\" d=\"M{X_FROM} {at:.1}H{X_TO}\"/>\n"));
             self.words("words", "start", X_FROM + 6.0, at - 6.0, "due");
         }
         let failed = measured.timeline.iter().any(|second| second.failed > 0);
@@ -417,10 +379,7 @@ fn one_in(count: u64, rarest: f64) -> impl Iterator<Item = f64> {
 /// Groups of seconds, each of which is drawn as one point.
 fn groups(timeline: &[Second]) -> Vec<Vec<&Second>> {
     let size = timeline.len().div_ceil(MAX_POINTS).max(1);
-    timeline
-        .chunks(size)
-        .map(|seconds| seconds.iter().collect())
-        .collect()
+    timeline.chunks(size).map(|seconds| seconds.iter().collect()).collect()
 }
 
 fn style(
@@ -443,9 +402,7 @@ fn style(
     );
     for (place, colours) in COLOURS.into_iter().enumerate() {
         let colour = pick(colours);
-        text.push_str(&format!(
-            ".c{place} {{ stroke: {colour}; fill: {colour} }}\n"
-        ));
+        text.push_str(&format!(".c{place} {{ stroke: {colour}; fill: {colour} }}\n"));
     }
     text.push_str(".line { fill: none; stroke-width: 2; stroke-linejoin: round }\n");
     text
@@ -465,9 +422,7 @@ fn time(us: f64) -> String {
 
 /// A text, escaped for XML.
 fn escaped(text: &str) -> String {
-    text.replace('&', "&amp;")
-        .replace('<', "&lt;")
-        .replace('>', "&gt;")
+    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
 #[cfg(test)]
@@ -487,11 +442,7 @@ mod tests {
     #[test]
     fn a_run_without_a_second_is_drawn() {
         let (plan, measured) = super::super::report::tests::example();
-        let measured = Measured {
-            timeline: Vec::new(),
-            record: Default::default(),
-            ..measured
-        };
+        let measured = Measured { timeline: Vec::new(), record: Default::default(), ..measured };
         let picture = draw(&plan, &measured);
         assert!(picture.ends_with("</svg>\n"));
         assert!(!picture.contains("NaN") && !picture.contains("inf"));
@@ -518,10 +469,7 @@ mod tests {
     #[test]
     fn times_on_axes_are_short() {
         let texts = [0.5, 20.0, 500.0, 1e3, 5e4, 1e6, 2e7].map(time);
-        assert_eq!(
-            texts,
-            ["0.5 µs", "20 µs", "500 µs", "1 ms", "50 ms", "1 s", "20 s"]
-        );
+        assert_eq!(texts, ["0.5 µs", "20 µs", "500 µs", "1 ms", "50 ms", "1 s", "20 s"]);
     }
 
     #[test]

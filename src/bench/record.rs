@@ -130,9 +130,7 @@ impl Record {
 
     /// Counts how late a request was sent.
     pub fn count_late(&mut self, late_us: u64) {
-        self.late_us
-            .get_or_insert_with(|| Box::new(histogram()))
-            .saturating_record(late_us);
+        self.late_us.get_or_insert_with(|| Box::new(histogram())).saturating_record(late_us);
     }
 
     /// Remembers the text of a failure, if it is the first.
@@ -201,9 +199,7 @@ fn absorb(mine: &mut Option<Box<Histogram<u64>>>, other: &Option<Box<Histogram<u
     let Some(other) = other.as_deref().filter(|other| !other.is_empty()) else {
         return;
     };
-    mine.get_or_insert_with(|| Box::new(histogram()))
-        .add(other)
-        .expect("all have the same bounds");
+    mine.get_or_insert_with(|| Box::new(histogram())).add(other).expect("all have the same bounds");
 }
 
 #[cfg(test)]
@@ -223,11 +219,7 @@ mod tests {
         assert_eq!(reads.value_at_quantile(0.5), 50);
         assert_eq!(record.steps(|_| true), 102);
         assert_eq!(record.steps(Outcome::is_answer), 101);
-        assert!(
-            record
-                .latencies_us(Operation::Insert, Outcome::Ok)
-                .is_none()
-        );
+        assert!(record.latencies_us(Operation::Insert, Outcome::Ok).is_none());
     }
 
     #[test]

@@ -15,12 +15,8 @@ use super::workload::Operation;
 use super::{LoadPlan, MAX_WAITING};
 
 /// The quantiles of reports: the name for people, the name in JSON, and the value.
-const QUANTILES: [(&str, &str, f64); 4] = [
-    ("p50", "p50", 0.5),
-    ("p90", "p90", 0.9),
-    ("p99", "p99", 0.99),
-    ("p99.9", "p999", 0.999),
-];
+const QUANTILES: [(&str, &str, f64); 4] =
+    [("p50", "p50", 0.5), ("p90", "p90", 0.9), ("p99", "p99", 0.99), ("p99.9", "p999", 0.999)];
 /// If the client's threads are busier than this, the figures measure the client.
 const BUSY_SHARE: f64 = 0.85;
 /// If one in a hundred requests of an open loop is sent later than this, the client was too slow to
@@ -60,11 +56,7 @@ pub fn duration(us: f64) -> String {
 
 /// A rate, with a sensible number of digits.
 fn rate(per_second: f64) -> String {
-    if per_second < 100.0 {
-        format!("{per_second:.1}")
-    } else {
-        grouped(per_second.round() as u64)
-    }
+    if per_second < 100.0 { format!("{per_second:.1}") } else { grouped(per_second.round() as u64) }
 }
 
 /// A report, for people.
@@ -89,11 +81,7 @@ fn heading(plan: &LoadPlan, measured: &Measured) -> String {
         ),
     };
     let keys = if plan.workload.needs_items(plan.conflicts) {
-        format!(
-            "{} keys, {}; ",
-            grouped(plan.keys),
-            plan.distribution.name()
-        )
+        format!("{} keys, {}; ", grouped(plan.keys), plan.distribution.name())
     } else {
         String::new()
     };
@@ -109,11 +97,7 @@ fn heading(plan: &LoadPlan, measured: &Measured) -> String {
         plan.workload.describe(),
         measured.lasted_s,
         plan.warmup.as_secs_f64(),
-        if measured.ended_early {
-            " (ended early)"
-        } else {
-            ""
-        },
+        if measured.ended_early { " (ended early)" } else { "" },
         grouped(plan.value_bytes as u64),
         grouped(plan.connections as u64),
         if nodes == 1 { "" } else { "s" },
@@ -186,10 +170,7 @@ fn lines(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     }
     let each = |cpu_s: f64| match answered + failed {
         0 => "no operation".to_owned(),
-        operations => format!(
-            "{} CPU an operation",
-            duration(cpu_s * 1e6 / operations as f64)
-        ),
+        operations => format!("{} CPU an operation", duration(cpu_s * 1e6 / operations as f64)),
     };
     if let Some(client_cpu_s) = measured.client_cpu_s {
         lines.push(format!(
@@ -218,11 +199,7 @@ fn lines(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     if let Some(failure) = &record.first_failure {
         lines.push(format!("failure  the first said: {failure}"));
     }
-    lines.extend(
-        notes(plan, measured, members)
-            .iter()
-            .map(|note| format!("note     {note}")),
-    );
+    lines.extend(notes(plan, measured, members).iter().map(|note| format!("note     {note}")));
     lines
 }
 
@@ -232,20 +209,14 @@ fn servers_cpu_s(measured: &Measured) -> Option<f64> {
 }
 
 fn cores(cpu_s: f64, measured: &Measured) -> f64 {
-    if measured.cpu_span_s > 0.0 {
-        cpu_s / measured.cpu_span_s
-    } else {
-        0.0
-    }
+    if measured.cpu_span_s > 0.0 { cpu_s / measured.cpu_span_s } else { 0.0 }
 }
 
 /// Notes on what may mislead, with advice.
 fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     let record = &measured.record;
     let mut notes = Vec::new();
-    let busy = measured
-        .client_cpu_s
-        .map_or(0.0, |client_cpu_s| cores(client_cpu_s, measured));
+    let busy = measured.client_cpu_s.map_or(0.0, |client_cpu_s| cores(client_cpu_s, measured));
     if busy > BUSY_SHARE * plan.threads as f64 {
         notes.push(format!(
             "the client itself was busy all the time: give it --threads {}, or run it on a machine of its own",
@@ -294,9 +265,7 @@ fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
                 plan.connections
             ));
         }
-        let late_us = record
-            .late_us()
-            .map_or(0, |late| late.value_at_quantile(0.99));
+        let late_us = record.late_us().map_or(0, |late| late.value_at_quantile(0.99));
         if late_us > LATE_US {
             notes.push(
                 "requests waited to be sent: no connection was free, or this machine was too busy to send; try more --connections, or another machine"
@@ -309,11 +278,7 @@ fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
 
 /// The figures of one second, during the run.
 pub fn tell_second(second: &Second) -> String {
-    let mut text = format!(
-        "{:>5.0} s  {:>9}/s",
-        second.at_s.round(),
-        rate(second.per_second())
-    );
+    let mut text = format!("{:>5.0} s  {:>9}/s", second.at_s.round(), rate(second.per_second()));
     for (operation, quantiles) in &second.operations {
         text.push_str(&format!(
             "   {} p50 {} p99 {}",

@@ -352,13 +352,8 @@ fn spawn_workers(
     begins: &watch::Receiver<bool>,
 ) -> tokio::task::JoinSet<Result<(), BenchError>> {
     let plan = &shared.plan;
-    let names = Arc::new(Names::new(
-        &plan.table,
-        plan.has_sort_keys,
-        &plan.query,
-        plan.keys,
-        &plan.run,
-    ));
+    let names =
+        Arc::new(Names::new(&plan.table, plan.has_sort_keys, &plan.query, plan.keys, &plan.run));
     let values = Values::new(plan.value_bytes, plan.seed);
     let together = Arc::new(Mutex::new(Contexts::with_slots(plan.context_slots())));
     let (shared, begins) = (shared.clone(), begins.clone());
@@ -514,9 +509,7 @@ fn spawn_pacer(
         let schedule = Schedule::new(rate.arrivals, rate.per_second, shared.plan.seed);
         tokio::task::spawn_blocking(move || {
             let until_ns = || shared.until_ns.load(Ordering::Relaxed);
-            shared
-                .backlog
-                .fill(schedule, shared.watch, begun_ns, from_ns, &until_ns)
+            shared.backlog.fill(schedule, shared.watch, begun_ns, from_ns, &until_ns)
         })
     })
 }

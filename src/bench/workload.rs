@@ -167,12 +167,7 @@ impl Workload {
             Workload::List => (0.0, 0.0, 0.0, 1.0),
             Workload::ReadModifyWrite => (0.0, 0.0, 0.0, 0.0),
         };
-        Mix {
-            read,
-            update,
-            insert,
-            scan,
-        }
+        Mix { read, update, insert, scan }
     }
 }
 
@@ -250,12 +245,7 @@ impl Steps {
             Operation::Scan => 1 + self.dice.next_u64() % MAX_SCAN,
             _ => 1,
         };
-        Step {
-            operation,
-            key,
-            items,
-            is_blind,
-        }
+        Step { operation, key, items, is_blind }
     }
 }
 
@@ -272,10 +262,7 @@ pub struct Answered {
 impl Answered {
     /// Begins when all keys below this one exist.
     pub fn from(below: u64) -> Self {
-        Answered {
-            below,
-            beyond: BTreeSet::new(),
-        }
+        Answered { below, beyond: BTreeSet::new() }
     }
 
     /// Notes an answered insert. Returns the key below which all inserts have been answered.
@@ -311,13 +298,7 @@ mod tests {
 
     fn shares(workload: Workload, conflicts: f64) -> (BTreeMap<Operation, f64>, f64) {
         const STEPS: u32 = 100_000;
-        let mut steps = Steps::new(
-            workload,
-            workload.usual_distribution(),
-            1_000,
-            conflicts,
-            11,
-        );
+        let mut steps = Steps::new(workload, workload.usual_distribution(), 1_000, conflicts, 11);
         let (mut counts, mut writes, mut blind) = (BTreeMap::new(), 0_u32, 0_u32);
         for _ in 0..STEPS {
             let step = steps.next(1_000);
@@ -331,10 +312,7 @@ mod tests {
         }
         let share = |count: u32| f64::from(count) / f64::from(STEPS);
         let counts = counts.iter().map(|(op, count)| (*op, share(*count)));
-        (
-            counts.collect(),
-            f64::from(blind) / f64::from(writes.max(1)),
-        )
+        (counts.collect(), f64::from(blind) / f64::from(writes.max(1)))
     }
 
     #[test]
@@ -356,10 +334,7 @@ mod tests {
             assert_eq!(seen.len(), expected.len(), "{workload:?}: {seen:?}");
             for (operation, share) in expected {
                 let seen = seen[operation];
-                assert!(
-                    (seen - share).abs() < 0.01,
-                    "{workload:?} {operation:?} {seen}"
-                );
+                assert!((seen - share).abs() < 0.01, "{workload:?} {operation:?} {seen}");
             }
             assert_eq!(blind, 0.0);
         }
@@ -372,10 +347,7 @@ mod tests {
             assert!((blind - 0.2).abs() < 0.02, "{workload:?}: {blind}");
         }
         let (seen, _) = shares(Workload::Put, 0.2);
-        assert!(
-            (seen[&Operation::Update] - 0.2).abs() < 0.02,
-            "a blind insert is no conflict"
-        );
+        assert!((seen[&Operation::Update] - 0.2).abs() < 0.02, "a blind insert is no conflict");
     }
 
     proptest! {

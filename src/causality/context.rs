@@ -93,11 +93,10 @@ impl Seen {
     /// Whether the fields obey their descriptions; decoders check this for bytes from outside.
     fn is_well_formed(&self) -> bool {
         let ascending = self.beyond.windows(2).all(|pair| pair[0] < pair[1]);
-        let apart = self.beyond.first().is_none_or(|&first| {
-            self.contiguous
-                .checked_add(1)
-                .is_some_and(|next| next < first)
-        });
+        let apart = self
+            .beyond
+            .first()
+            .is_none_or(|&first| self.contiguous.checked_add(1).is_some_and(|next| next < first));
         ascending && apart && self.highest() > 0
     }
 }
@@ -121,9 +120,7 @@ impl Context {
 
     /// Whether the context has seen this write.
     pub fn covers(&self, dot: Dot) -> bool {
-        self.seen
-            .get(&dot.actor)
-            .is_some_and(|seen| seen.covers(dot.counter))
+        self.seen.get(&dot.actor).is_some_and(|seen| seen.covers(dot.counter))
     }
 
     /// Whether this context has seen everything that `other` has, except this one write.
@@ -209,11 +206,7 @@ impl Context {
 
     /// The latest `written_at` of all seen writes, 0 if none was seen.
     pub fn newest_us(&self) -> u64 {
-        self.seen
-            .values()
-            .map(|seen| seen.newest_us)
-            .max()
-            .unwrap_or(0)
+        self.seen.values().map(|seen| seen.newest_us).max().unwrap_or(0)
     }
 
     /// The actors and what was seen of each, in the order of the actors.
@@ -244,13 +237,9 @@ impl Context {
             return;
         }
         for (keys, most) in [(false, max_actors), (true, MAX_KEYS)] {
-            let actors = self
-                .seen
-                .iter()
-                .filter(|(actor, _)| is_key(**actor) == keys);
-            let mut by_age: Vec<(u64, Actor)> = actors
-                .map(|(actor, seen)| (seen.newest_us, *actor))
-                .collect();
+            let actors = self.seen.iter().filter(|(actor, _)| is_key(**actor) == keys);
+            let mut by_age: Vec<(u64, Actor)> =
+                actors.map(|(actor, seen)| (seen.newest_us, *actor)).collect();
             by_age.sort_unstable();
             let excess = by_age.len().saturating_sub(most);
             for (_, actor) in &by_age[..excess] {
@@ -303,13 +292,7 @@ mod tests {
     use crate::id::NodeId;
 
     fn dot(actor: u64, counter: u64) -> Dot {
-        Dot {
-            actor: Actor {
-                node: NodeId(actor),
-                epoch: Epoch(0),
-            },
-            counter,
-        }
+        Dot { actor: Actor { node: NodeId(actor), epoch: Epoch(0) }, counter }
     }
 
     fn dots() -> impl Strategy<Value = BTreeSet<Dot>> {
@@ -387,12 +370,7 @@ mod tests {
 
     #[test]
     fn truncation_keeps_the_living() {
-        let mut context = context(&BTreeSet::from([
-            dot(0, 1),
-            dot(1, 2),
-            dot(2, 3),
-            dot(3, 4),
-        ]));
+        let mut context = context(&BTreeSet::from([dot(0, 1), dot(1, 2), dot(2, 3), dot(3, 4)]));
         context.truncate(1, |actor| actor.node == NodeId(0));
         let left: Vec<u64> = context.iter().map(|(actor, _)| actor.node.0).collect();
         assert_eq!(left, [0, 3]);

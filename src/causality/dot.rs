@@ -41,10 +41,7 @@ impl Actor {
     /// The actor with these bytes.
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let both = u128::from_be_bytes(bytes);
-        Actor {
-            node: NodeId((both >> 64) as u64),
-            epoch: Epoch(both as u64),
-        }
+        Actor { node: NodeId((both >> 64) as u64), epoch: Epoch(both as u64) }
     }
 }
 

@@ -105,9 +105,7 @@ impl SharedClock {
     /// The time in microseconds since the Unix epoch. While it is unknown this is 0, so that
     /// nothing counts as expired.
     pub fn at(&self, now: Now) -> u64 {
-        self.base_us.map_or(0, |base_us| {
-            monotonic_us(now).saturating_add(base_us).max(0) as u64
-        })
+        self.base_us.map_or(0, |base_us| monotonic_us(now).saturating_add(base_us).max(0) as u64)
     }
 }
 
@@ -134,15 +132,9 @@ pub fn span_ms(text: &str) -> Option<u64> {
 
 /// A length of time as [`span_ms`] reads it, in the largest unit that needs no fraction.
 pub fn span_text(ms: u64) -> String {
-    const UNITS: [(u64, &str); 4] = [
-        (86_400_000, "d"),
-        (3_600_000, "h"),
-        (60_000, "m"),
-        (1_000, "s"),
-    ];
-    let unit = UNITS
-        .iter()
-        .find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
+    const UNITS: [(u64, &str); 4] =
+        [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
+    let unit = UNITS.iter().find(|(unit_ms, _)| ms.is_multiple_of(*unit_ms));
     match unit {
         Some((unit_ms, name)) => format!("{}{name}", ms / unit_ms),
         None => format!("{ms}ms"),
@@ -160,25 +152,14 @@ mod tests {
     #[test]
     fn the_shared_clock_goes_on_while_nobody_is_heard() {
         let mut clock = SharedClock::default();
-        let mut now = Now {
-            wall_us: 5_000_000,
-            monotonic_ms: 1_000,
-        };
-        assert_eq!(
-            clock.at(now),
-            0,
-            "nothing has ended while the time is not known"
-        );
+        let mut now = Now { wall_us: 5_000_000, monotonic_ms: 1_000 };
+        assert_eq!(clock.at(now), 0, "nothing has ended while the time is not known");
         clock.set(Some(base_us(now)));
         assert_eq!(clock.at(now), 5_000_000);
         now.monotonic_ms += 2_000;
         now.wall_us = 99_000_000_000;
         clock.set(None);
-        assert_eq!(
-            clock.at(now),
-            7_000_000,
-            "a step of the own clock is none of this one"
-        );
+        assert_eq!(clock.at(now), 7_000_000, "a step of the own clock is none of this one");
     }
 
     #[test]
@@ -199,10 +180,7 @@ mod tests {
 
     #[test]
     fn a_fold_ends_with_the_latest_of_its_inputs_unless_the_last_write_wins() {
-        let node = |number| Actor {
-            node: NodeId(number),
-            epoch: Epoch(1),
-        };
+        let node = |number| Actor { node: NodeId(number), epoch: Epoch(1) };
         let ends = |versions: &[(u64, bool, Option<u64>)], last_write_wins| {
             let mut set = SiblingSet::new();
             for ((written_at_us, is_there, ends_us), number) in versions.iter().zip(1..) {

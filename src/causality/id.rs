@@ -67,12 +67,7 @@ pub struct TableId(pub u64);
 impl TableId {
     /// The id of the `generation`th life of the table with this name.
     pub fn of(name: &str, generation: u64) -> Self {
-        TableId(md5_u64(&[
-            b"table\0",
-            name.as_bytes(),
-            b"\0",
-            &generation.to_be_bytes(),
-        ]))
+        TableId(md5_u64(&[b"table\0", name.as_bytes(), b"\0", &generation.to_be_bytes()]))
     }
 }
 
@@ -128,11 +123,7 @@ impl Position {
     pub fn partition(self, partitions: u32) -> Partition {
         debug_assert!(partitions.is_power_of_two());
         let bits = partitions.trailing_zeros();
-        if bits == 0 {
-            Partition(0)
-        } else {
-            Partition((self.0 >> (128 - bits)) as u32)
-        }
+        if bits == 0 { Partition(0) } else { Partition((self.0 >> (128 - bits)) as u32) }
     }
 }
 
@@ -209,11 +200,7 @@ impl ItemKey {
     pub fn before_table(table: TableId) -> Option<Self> {
         let lesser = TableId(table.0.checked_sub(1)?);
         let last = [0xff; MAX_PARTITION_KEY_BYTES];
-        Some(ItemKey::new(
-            lesser,
-            &last,
-            Some(&[0xff; MAX_SORT_KEY_BYTES]),
-        ))
+        Some(ItemKey::new(lesser, &last, Some(&[0xff; MAX_SORT_KEY_BYTES])))
     }
 
     /// Reads bytes that claim to be an encoded key; `None` if they are not one.
@@ -255,8 +242,7 @@ impl ItemKey {
 
     /// Table, partition key and sort key.
     pub fn parts(&self) -> (TableId, Vec<u8>, Option<Vec<u8>>) {
-        self.parts_checked()
-            .expect("an ItemKey is checked when it is made")
+        self.parts_checked().expect("an ItemKey is checked when it is made")
     }
 
     fn parts_checked(&self) -> Option<(TableId, Vec<u8>, Option<Vec<u8>>)> {
@@ -321,10 +307,7 @@ mod tests {
     #[test]
     fn position_is_md5_of_table_zero_key() {
         // From `printf 'carts\0alice' | md5sum`.
-        assert_eq!(
-            Position::of("carts", b"alice").to_string(),
-            "54fb3cdc0463d0f967e84de1e79b75fb"
-        );
+        assert_eq!(Position::of("carts", b"alice").to_string(), "54fb3cdc0463d0f967e84de1e79b75fb");
         assert_eq!(Position(u128::MAX).partition(256), Partition(255));
         assert_eq!(Position(1 << 120).partition(256), Partition(1));
         assert_eq!(Position(u128::MAX).partition(1), Partition(0));

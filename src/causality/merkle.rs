@@ -97,11 +97,7 @@ impl Tree {
             width.is_power_of_two() && width.trailing_zeros().is_multiple_of(4) && width > 0
         );
         let depth = width.trailing_zeros() / 4;
-        Tree {
-            cells: vec![0; level_begin(depth + 1)].into(),
-            depth,
-            items: 0,
-        }
+        Tree { cells: vec![0; level_begin(depth + 1)].into(), depth, items: 0 }
     }
 
     /// How many buckets the tree has.

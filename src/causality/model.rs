@@ -22,43 +22,26 @@ mod repeated;
 
 const NODES: usize = 3;
 const CLIENTS: usize = 3;
-pub(super) const NO_LIMITS: SiblingLimits = SiblingLimits {
-    fold_above: None,
-    max_siblings: usize::MAX,
-    max_actors: usize::MAX,
-};
+pub(super) const NO_LIMITS: SiblingLimits =
+    SiblingLimits { fold_above: None, max_siblings: usize::MAX, max_actors: usize::MAX };
 
 /// The writes by dot, each with what its writer had seen.
 type History = BTreeMap<Dot, BTreeSet<Dot>>;
 
 fn live(history: &History) -> BTreeSet<Dot> {
     let seen: BTreeSet<Dot> = history.values().flatten().copied().collect();
-    history
-        .keys()
-        .filter(|dot| !seen.contains(dot))
-        .copied()
-        .collect()
+    history.keys().filter(|dot| !seen.contains(dot)).copied().collect()
 }
 
 /// Everything that a replica with this history has seen.
 fn seen(history: &History) -> BTreeSet<Dot> {
-    history
-        .values()
-        .flatten()
-        .chain(history.keys())
-        .copied()
-        .collect()
+    history.values().flatten().chain(history.keys()).copied().collect()
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Step {
     /// A client writes at a node: with its token, without one, or a deletion.
-    Write {
-        client: usize,
-        node: usize,
-        blind: bool,
-        delete: bool,
-    },
+    Write { client: usize, node: usize, blind: bool, delete: bool },
     /// A client reads at a node and takes the token.
     Read { client: usize, node: usize },
     /// The nth delta made so far arrives at a node, perhaps once more.
@@ -115,17 +98,9 @@ impl World {
 
     pub(super) fn take(&mut self, step: &Step) -> Result<(), TestCaseError> {
         match *step {
-            Step::Write {
-                client,
-                node,
-                blind,
-                delete,
-            } => {
-                let (token, known) = if blind {
-                    Default::default()
-                } else {
-                    self.tokens[client].clone()
-                };
+            Step::Write { client, node, blind, delete } => {
+                let (token, known) =
+                    if blind { Default::default() } else { self.tokens[client].clone() };
                 let minting = self.minting(node);
                 let newest_us = self.rows[node].set.newest_us().max(token.newest_us());
                 let draft = Draft {
@@ -136,27 +111,13 @@ impl World {
                     ends_us: None,
                     now_us: 0,
                 };
-                let outcome = self.change(
-                    node,
-                    Mutation::Write {
-                        draft,
-                        minting,
-                        limits: NO_LIMITS,
-                    },
-                );
+                let outcome =
+                    self.change(node, Mutation::Write { draft, minting, limits: NO_LIMITS });
                 let Outcome::Written(written) = outcome else {
                     return Err(TestCaseError::fail(format!("{outcome:?}")));
                 };
-                prop_assert!(
-                    self.minted.insert(written.dot),
-                    "{:?} minted twice",
-                    written.dot
-                );
-                let (_, version) = written
-                    .delta
-                    .siblings()
-                    .next()
-                    .expect("a delta has its write");
+                prop_assert!(self.minted.insert(written.dot), "{:?} minted twice", written.dot);
+                let (_, version) = written.delta.siblings().next().expect("a delta has its write");
                 prop_assert!(version.written_at_us > newest_us, "time ran backwards");
                 self.histories[node].insert(written.dot, known.clone());
                 let mut covered = known.clone();
@@ -167,34 +128,20 @@ impl World {
                 self.deltas.push((written.delta, written.dot, known));
             }
             Step::Read { client, node } => {
-                self.tokens[client] = (
-                    self.rows[node].set.context().clone(),
-                    seen(&self.histories[node]),
-                );
+                self.tokens[client] =
+                    (self.rows[node].set.context().clone(), seen(&self.histories[node]));
             }
             Step::Deliver { delta, node } => {
                 if self.deltas.is_empty() {
                     return Ok(());
                 }
                 let (set, dot, known) = self.deltas[delta % self.deltas.len()].clone();
-                self.change(
-                    node,
-                    Mutation::Sync {
-                        set,
-                        max_actors: usize::MAX,
-                    },
-                );
+                self.change(node, Mutation::Sync { set, max_actors: usize::MAX });
                 self.histories[node].insert(dot, known);
             }
             Step::Sync { from, to } => {
                 let set = self.rows[from].set.clone();
-                self.change(
-                    to,
-                    Mutation::Sync {
-                        set,
-                        max_actors: usize::MAX,
-                    },
-                );
+                self.change(to, Mutation::Sync { set, max_actors: usize::MAX });
                 let history = self.histories[from].clone();
                 self.histories[to].extend(history);
             }
@@ -313,18 +260,11 @@ fn interleaved_writers_never_make_more_than_two_siblings() {
     let mut world = World::default();
     for round in 0..200 {
         let (client, node) = (round % 2, (round / 3) % NODES);
-        let step = Step::Write {
-            client,
-            node,
-            blind: false,
-            delete: false,
-        };
+        let step = Step::Write { client, node, blind: false, delete: false };
         world.take(&step).expect("a write");
         let delta = world.deltas.len() - 1;
         for node in 0..NODES {
-            world
-                .take(&Step::Deliver { delta, node })
-                .expect("a delivery");
+            world.take(&Step::Deliver { delta, node }).expect("a delivery");
         }
         for row in &world.rows {
             assert!(row.set.len() <= 2, "{:?}", row.set);
@@ -339,23 +279,11 @@ fn interleaved_writers_never_make_more_than_two_siblings() {
 fn a_stored_fold_stands_for_its_inputs_only() {
     let mut world = World::default();
     for _ in 0..2 {
-        let step = Step::Write {
-            client: 0,
-            node: 0,
-            blind: true,
-            delete: false,
-        };
+        let step = Step::Write { client: 0, node: 0, blind: true, delete: false };
         world.take(&step).expect("a write");
     }
     // This write goes to another node, and the fold does not see it.
-    world
-        .take(&Step::Write {
-            client: 1,
-            node: 1,
-            blind: true,
-            delete: false,
-        })
-        .expect("a write");
+    world.take(&Step::Write { client: 1, node: 1, blind: true, delete: false }).expect("a write");
     let minting = world.minting(0);
     let draft = Draft {
         client: Context::new(),
@@ -366,16 +294,9 @@ fn a_stored_fold_stands_for_its_inputs_only() {
         now_us: 0,
     };
     let (planned, written) = plan_write(world.rows[0].clone(), &draft, &minting);
-    let newest_us = planned
-        .set
-        .siblings()
-        .map(|(_, version)| version.written_at_us)
-        .max();
-    let greatest = planned
-        .set
-        .siblings()
-        .max_by_key(|(dot, v)| (v.written_at_us, *dot))
-        .map(|(dot, _)| dot);
+    let newest_us = planned.set.siblings().map(|(_, version)| version.written_at_us).max();
+    let greatest =
+        planned.set.siblings().max_by_key(|(dot, v)| (v.written_at_us, *dot)).map(|(dot, _)| dot);
     let (folded, dot) = plan_fold(
         planned,
         (Some(Bytes::from_static(b"all")), "text/plain".into()),
@@ -386,16 +307,9 @@ fn a_stored_fold_stands_for_its_inputs_only() {
     let only: Vec<_> = folded.set.siblings().collect();
     assert_eq!(only.len(), 1);
     assert_eq!(only[0].0, dot);
-    assert_eq!(
-        Some(only[0].1.written_at_us),
-        newest_us,
-        "it is as old as its newest input"
-    );
+    assert_eq!(Some(only[0].1.written_at_us), newest_us, "it is as old as its newest input");
     assert_eq!(only[0].1.stands_for, greatest);
-    assert!(
-        !written.delta.context().covers(dot),
-        "the writer did not see the others"
-    );
+    assert!(!written.delta.context().covers(dot), "the writer did not see the others");
     let mut joined = folded.set.clone();
     joined.sync(&world.rows[1].set);
     assert_eq!(joined.len(), 2, "a concurrent write survives");
@@ -406,10 +320,7 @@ fn a_stored_fold_stands_for_its_inputs_only() {
 #[test]
 fn a_fold_stands_for_its_newest_input_not_for_the_greatest_dot() {
     let sibling = |node, written_at_us| {
-        let actor = crate::dot::Actor {
-            node: NodeId(node),
-            epoch: Epoch(1),
-        };
+        let actor = crate::dot::Actor { node: NodeId(node), epoch: Epoch(1) };
         let dot = Dot { actor, counter: 1 };
         let version = crate::siblings::Version {
             value: Some(Bytes::from_static(b"v")),
@@ -421,10 +332,7 @@ fn a_fold_stands_for_its_newest_input_not_for_the_greatest_dot() {
         (dot, SiblingSet::delta(&Context::new(), dot, version))
     };
     let ((newest, left), (_, right)) = (sibling(1, 20), sibling(2, 10));
-    let mut row = Row {
-        minted: None,
-        set: left,
-    };
+    let mut row = Row { minted: None, set: left };
     row.set.sync(&right);
     let minting = World::default().minting(3);
     let (folded, _) = plan_fold(row, (None, "".into()), None, &minting, 20);

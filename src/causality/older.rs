@@ -37,10 +37,9 @@ pub struct OlderKey {
 fn keys_of(context: &Context) -> impl Iterator<Item = OlderKey> + '_ {
     context.keys().flat_map(|(actor, seen)| {
         let once = move |request: &u64| Once::of_numbers(actor.epoch.0, *request);
-        seen.beyond.iter().map(move |request| OlderKey {
-            once: once(request),
-            written_at_us: seen.newest_us,
-        })
+        seen.beyond
+            .iter()
+            .map(move |request| OlderKey { once: once(request), written_at_us: seen.newest_us })
     })
 }
 
@@ -71,10 +70,7 @@ pub fn wanted(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
         Mutation::Replace { .. } => return Vec::new(),
     };
     let brought = brought.context().keys().map(|(actor, _)| actor);
-    brought
-        .filter(|actor| set.context().highest(*actor) == 0)
-        .map(|actor| actor.epoch.0)
-        .collect()
+    brought.filter(|actor| set.context().highest(*actor) == 0).map(|actor| actor.epoch.0).collect()
 }
 
 /// The row as if its context had not dropped these keys, with the hash of its state.
@@ -157,10 +153,8 @@ fn make(
         }
     }
     let (made, outcome) = apply(row, mutation);
-    let is_stored = matches!(
-        outcome,
-        Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced
-    );
+    let is_stored =
+        matches!(outcome, Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced);
     if !is_stored {
         // The change was not stored, and neither were its keys.
         return (None, outcome, Vec::new());
@@ -168,9 +162,7 @@ fn make(
     // If only older keys were dropped again, the row has not changed.
     let made = made.filter(|made| *made != before);
     let outcome = match outcome {
-        Outcome::Synced { .. } => Outcome::Synced {
-            changed: made.is_some(),
-        },
+        Outcome::Synced { .. } => Outcome::Synced { changed: made.is_some() },
         outcome => outcome,
     };
     let now = made.as_ref().unwrap_or(&before).set.context();

@@ -81,10 +81,7 @@ impl Once {
     /// The write of an item with this key; `request` is everything that must be the same in a
     /// repetition.
     pub fn new(item: &ItemKey, key: &[u8], request: &[&[u8]]) -> Self {
-        Once {
-            key: short(&[item.as_bytes(), key]),
-            request: short(request).max(LOWEST),
-        }
+        Once { key: short(&[item.as_bytes(), key]), request: short(request).max(LOWEST) }
     }
 
     /// Puts the two numbers together again.
@@ -103,26 +100,17 @@ impl Once {
     }
 
     fn actor(self) -> Actor {
-        Actor {
-            node: NodeId::NOBODY,
-            epoch: Epoch(self.key),
-        }
+        Actor { node: NodeId::NOBODY, epoch: Epoch(self.key) }
     }
 
     /// The dot of the key.
     pub fn dot(self) -> Dot {
-        Dot {
-            actor: self.actor(),
-            counter: self.request,
-        }
+        Dot { actor: self.actor(), counter: self.request }
     }
 
     /// What the version stands for that an operation made which its module knows by name.
     pub fn mark(self) -> Dot {
-        Dot {
-            actor: self.actor(),
-            counter: MARK,
-        }
+        Dot { actor: self.actor(), counter: MARK }
     }
 
     /// Whether this context knows the key, with any request.
@@ -201,11 +189,7 @@ mod tests {
                 now_us: row.set.newest_us() + 1,
                 fresh_epoch: Epoch(5),
             },
-            limits: SiblingLimits {
-                fold_above: None,
-                max_siblings: 100,
-                max_actors: 4,
-            },
+            limits: SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 4 },
         }
     }
 
@@ -275,11 +259,7 @@ mod tests {
         let mut seen = Context::new();
         for number in 0..3 * MAX_KEYS {
             let key = number.to_string();
-            seen.join(
-                put(&mut row, "a", &seen, &key, once(&key, &key))
-                    .delta
-                    .context(),
-            );
+            seen.join(put(&mut row, "a", &seen, &key, once(&key, &key)).delta.context());
             let node = format!("n{}", number % 4);
             seen.join(put(&mut row, &node, &seen, &key, None).delta.context());
         }
@@ -298,12 +278,8 @@ mod tests {
         if once.is_some_and(|once| once.recall(row.set.context()) == Recall::Done) {
             return;
         }
-        let minting = Minting {
-            node: NodeId::of(node),
-            incarnation: 1,
-            now_us,
-            fresh_epoch: Epoch(5),
-        };
+        let minting =
+            Minting { node: NodeId::of(node), incarnation: 1, now_us, fresh_epoch: Epoch(5) };
         let mut counted = counted(&row.set);
         let (planned, dot, at_us) = plan_event(row.clone(), &minting);
         let (counter, numbers) = counted.entry(dot.actor).or_default();

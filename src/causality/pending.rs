@@ -40,10 +40,7 @@ impl<K, V> Default for Pending<K, V> {
 impl<K, V> Pending<K, V> {
     /// A map of nothing.
     pub fn new() -> Self {
-        Pending {
-            cells: empty_cells(MIN_CELLS),
-            len: 0,
-        }
+        Pending { cells: empty_cells(MIN_CELLS), len: 0 }
     }
 
     /// How many entries there are.
@@ -121,10 +118,7 @@ impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
 
     fn double(&mut self) {
         let more = empty_cells(self.cells.len() * 2);
-        for (key, value) in std::mem::replace(&mut self.cells, more)
-            .into_iter()
-            .flatten()
-        {
+        for (key, value) in std::mem::replace(&mut self.cells, more).into_iter().flatten() {
             match self.search(key) {
                 Ok(place) | Err(place) => self.cells[place] = Some((key, value)),
             }

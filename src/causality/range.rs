@@ -35,10 +35,7 @@ pub struct SortKeys {
 impl KeyRange {
     /// Every key after this one; without one, every key.
     pub fn after(key: Option<&ItemKey>) -> Self {
-        KeyRange {
-            from: key.map(next_bytes).unwrap_or_default(),
-            until: None,
-        }
+        KeyRange { from: key.map(next_bytes).unwrap_or_default(), until: None }
     }
 
     /// The items of a table.
@@ -95,10 +92,7 @@ impl KeyRange {
             until[place] += 1;
             until.into()
         });
-        KeyRange {
-            from: prefix,
-            until,
-        }
+        KeyRange { from: prefix, until }
     }
 
     fn end_before(&mut self, key: Vec<u8>) {
@@ -138,11 +132,7 @@ impl KeyRange {
         map: &'m BTreeMap<ItemKey, T>,
     ) -> impl DoubleEndedIterator<Item = (&'m ItemKey, &'m T)> + use<'m, T> {
         // The bounds of an empty range may be in the wrong order.
-        let until = if self.is_empty() {
-            Some(self.from())
-        } else {
-            self.until()
-        };
+        let until = if self.is_empty() { Some(self.from()) } else { self.until() };
         let until = until.map_or(Bound::Unbounded, Bound::Excluded);
         map.range::<[u8], _>((Bound::Included(self.from()), until))
     }

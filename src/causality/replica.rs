@@ -89,11 +89,7 @@ pub struct Draft {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Mutation {
     /// A client's write, which this node coordinates.
-    Write {
-        draft: Draft,
-        minting: Minting,
-        limits: SiblingLimits,
-    },
+    Write { draft: Draft, minting: Minting, limits: SiblingLimits },
     /// A delta or a whole set from a peer.
     Sync { set: SiblingSet, max_actors: usize },
     /// A peer's whole state, with which a store replaces a row that it cannot read. (A delta must
@@ -104,11 +100,7 @@ pub enum Mutation {
     Replace { expected: StateHash, row: Row },
     /// Stores the changes in `made` together with what peers have sent meanwhile, if this node has
     /// minted nothing since. `minted` is the memory of minting of the row from which it was made.
-    Join {
-        minted: Option<Minted>,
-        made: Row,
-        max_actors: usize,
-    },
+    Join { minted: Option<Minted>, made: Row, max_actors: usize },
 }
 
 /// The result of a change.
@@ -146,10 +138,7 @@ pub struct Written {
 /// kv679: if a dot is issued twice, one of the two writes vanishes).
 fn mint(row: &mut Row, client: &Context, minting: &Minting) -> (Dot, u64) {
     let remembered = row.minted.filter(|minted| {
-        let actor = Actor {
-            node: minting.node,
-            epoch: Epoch(u64::from_be_bytes(minted.epoch)),
-        };
+        let actor = Actor { node: minting.node, epoch: Epoch(u64::from_be_bytes(minted.epoch)) };
         let shown = row.set.context().highest(actor).max(client.highest(actor));
         broken(Variant::EpochReused)
             || (minted.incarnation == minting.incarnation && shown <= minted.counter)
@@ -159,18 +148,9 @@ fn mint(row: &mut Row, client: &Context, minting: &Minting) -> (Dot, u64) {
         None if broken(Variant::EpochReused) => (Epoch(1), 1),
         None => (minting.fresh_epoch, 1),
     };
-    let dot = Dot {
-        actor: Actor {
-            node: minting.node,
-            epoch,
-        },
-        counter,
-    };
-    row.minted = Some(Minted {
-        epoch: epoch.0.to_be_bytes(),
-        counter,
-        incarnation: minting.incarnation,
-    });
+    let dot = Dot { actor: Actor { node: minting.node, epoch }, counter };
+    row.minted =
+        Some(Minted { epoch: epoch.0.to_be_bytes(), counter, incarnation: minting.incarnation });
     if broken(Variant::WallClockRules) {
         return (dot, minting.now_us);
     }
@@ -202,11 +182,7 @@ pub fn plan_write(mut row: Row, draft: &Draft, minting: &Minting) -> (Row, Writt
         }),
         #[cfg(feature = "next-release")]
         next_release: draft.next_release.clone(),
-        ..Version::new(
-            draft.value.clone(),
-            draft.content_type.clone(),
-            written_at_us,
-        )
+        ..Version::new(draft.value.clone(), draft.content_type.clone(), written_at_us)
     };
     let delta = if broken(Variant::DeltaCarriesRow) {
         let mut seen = row.set.context().clone();
@@ -316,15 +292,8 @@ fn join(row: Row, minted: Option<Minted>, made: &Row, max_actors: usize) -> (Opt
 pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, Outcome) {
     let row = row.unwrap_or_default();
     match mutation {
-        Mutation::Write {
-            draft,
-            minting,
-            limits,
-        } => {
-            match draft
-                .once
-                .map(|once| (once, once.recall(row.set.context())))
-            {
+        Mutation::Write { draft, minting, limits } => {
+            match draft.once.map(|once| (once, once.recall(row.set.context()))) {
                 None | Some((_, Recall::New)) => {}
                 Some((_, Recall::Reused)) => return (None, Outcome::KeyReused),
                 Some((once, Recall::Done)) => {
@@ -358,20 +327,13 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, Outcome) {
             let changed = after != row;
             (changed.then_some(after), Outcome::Synced { changed })
         }
-        Mutation::Replace {
-            expected,
-            row: after,
-        } => {
+        Mutation::Replace { expected, row: after } => {
             if row.set.hash() == expected || broken(Variant::SwapWithoutCompare) {
                 (Some(after), Outcome::Replaced)
             } else {
                 (None, Outcome::Conflict(row))
             }
         }
-        Mutation::Join {
-            minted,
-            made,
-            max_actors,
-        } => join(row, minted, &made, max_actors),
+        Mutation::Join { minted, made, max_actors } => join(row, minted, &made, max_actors),
     }
 }

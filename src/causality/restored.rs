@@ -20,17 +20,12 @@ pub fn restored(set: &SiblingSet, run: &str) -> SiblingSet {
         node: NodeId::of(&format!("restored by {run}")),
         epoch: Epoch(u64::from_be_bytes(first(&set.hash().0))),
     };
-    let mut versions: Vec<(Dot, &Version)> = set
-        .siblings()
-        .map(|(dot, version)| (version.folds_as(dot), version))
-        .collect();
+    let mut versions: Vec<(Dot, &Version)> =
+        set.siblings().map(|(dot, version)| (version.folds_as(dot), version)).collect();
     versions.sort_by_key(|(dot, _)| *dot);
     let mut restored = set.without_versions();
     for ((_, version), counter) in versions.into_iter().zip(1..) {
-        let version = Version {
-            stands_for: None,
-            ..version.clone()
-        };
+        let version = Version { stands_for: None, ..version.clone() };
         restored.put(&Context::new(), Dot { actor, counter }, version);
     }
     restored
@@ -51,15 +46,11 @@ mod tests {
 
     /// The values for a reader, in the order in which a module gets them.
     fn values(set: &SiblingSet) -> Vec<(Option<bytes::Bytes>, u64, u64)> {
-        let mut versions: Vec<_> = set
-            .siblings()
-            .map(|(dot, version)| (version.folds_as(dot), version))
-            .collect();
+        let mut versions: Vec<_> =
+            set.siblings().map(|(dot, version)| (version.folds_as(dot), version)).collect();
         versions.sort_by_key(|(dot, _)| *dot);
         let versions = versions.into_iter().map(|(_, version)| version);
-        versions
-            .map(|one| (one.value.clone(), one.written_at_us, one.ends_us()))
-            .collect()
+        versions.map(|one| (one.value.clone(), one.written_at_us, one.ends_us())).collect()
     }
 
     proptest! {

@@ -32,11 +32,7 @@ fn a_fresh_epoch_is_taken_whenever_memory_is_in_doubt() {
     };
     let write = |row: Option<Row>, client: Context, minting: Minting| match apply(
         row,
-        Mutation::Write {
-            draft: draft(client),
-            minting,
-            limits,
-        },
+        Mutation::Write { draft: draft(client), minting, limits },
     ) {
         (Some(row), Outcome::Written(written)) => (row, written.dot),
         other => panic!("{other:?}"),
@@ -51,13 +47,7 @@ fn a_fresh_epoch_is_taken_whenever_memory_is_in_doubt() {
     assert_eq!((third.actor.epoch, third.counter), (Epoch(102), 1));
     // A client shows a counter of this node that the node does not remember.
     let mut shown = Context::new();
-    shown.add(
-        Dot {
-            counter: 3,
-            ..second
-        },
-        5,
-    );
+    shown.add(Dot { counter: 3, ..second }, 5);
     let (_, fourth) = write(Some(row.clone()), shown, minting(1, 103));
     assert_eq!((fourth.actor.epoch, fourth.counter), (Epoch(103), 1));
     // Truncation forgot the node's own entry, but the counter is remembered beside the context.
@@ -71,20 +61,12 @@ fn a_fresh_epoch_is_taken_whenever_memory_is_in_doubt() {
 #[test]
 fn limits_are_kept_and_a_mending_write_is_taken() {
     let mut row = None;
-    let limits = SiblingLimits {
-        fold_above: None,
-        max_siblings: 3,
-        max_actors: 20,
-    };
+    let limits = SiblingLimits { fold_above: None, max_siblings: 3, max_actors: 20 };
     let mut epoch = 0;
     let mut write = |row: Option<Row>, client: Context, limits| {
         epoch += 1;
-        let minting = Minting {
-            node: NodeId(1),
-            incarnation: 1,
-            now_us: 5,
-            fresh_epoch: Epoch(epoch),
-        };
+        let minting =
+            Minting { node: NodeId(1), incarnation: 1, now_us: 5, fresh_epoch: Epoch(epoch) };
         let draft = Draft {
             client,
             value: None,
@@ -93,14 +75,7 @@ fn limits_are_kept_and_a_mending_write_is_taken() {
             ends_us: None,
             now_us: 0,
         };
-        apply(
-            row,
-            Mutation::Write {
-                draft,
-                minting,
-                limits,
-            },
-        )
+        apply(row, Mutation::Write { draft, minting, limits })
     };
     for _ in 0..3 {
         row = write(row, Context::new(), limits).0;
@@ -113,10 +88,7 @@ fn limits_are_kept_and_a_mending_write_is_taken() {
     let (after, _) = write(row, seen, limits);
     assert_eq!(after.expect("taken").set.len(), 1);
     // Above the fold limit nothing is stored either, because folding comes first.
-    let eager = SiblingLimits {
-        fold_above: Some(1),
-        ..limits
-    };
+    let eager = SiblingLimits { fold_above: Some(1), ..limits };
     let (after, outcome) = write(before.clone(), Context::new(), eager);
     assert_eq!(after, None);
     assert_eq!(outcome, Outcome::WantsFold(before.expect("three writes")));
@@ -125,81 +97,34 @@ fn limits_are_kept_and_a_mending_write_is_taken() {
 #[test]
 fn a_swap_happens_only_on_the_state_it_was_made_from() {
     let mut world = World::default();
-    world
-        .take(&Step::Write {
-            client: 0,
-            node: 0,
-            blind: true,
-            delete: false,
-        })
-        .expect("a write");
+    world.take(&Step::Write { client: 0, node: 0, blind: true, delete: false }).expect("a write");
     let base = world.rows[0].clone();
     let minting = world.minting(0);
-    let (folded, _) = plan_fold(
-        base.clone(),
-        (Some(Bytes::from_static(b"f")), "t/p".into()),
-        None,
-        &minting,
-        20,
-    );
-    let swap = Mutation::Replace {
-        expected: base.set.hash(),
-        row: folded.clone(),
-    };
-    world
-        .take(&Step::Write {
-            client: 1,
-            node: 0,
-            blind: true,
-            delete: false,
-        })
-        .expect("a write");
+    let (folded, _) =
+        plan_fold(base.clone(), (Some(Bytes::from_static(b"f")), "t/p".into()), None, &minting, 20);
+    let swap = Mutation::Replace { expected: base.set.hash(), row: folded.clone() };
+    world.take(&Step::Write { client: 1, node: 0, blind: true, delete: false }).expect("a write");
     let (row, outcome) = apply(Some(world.rows[0].clone()), swap.clone());
-    assert_eq!(
-        (row, outcome),
-        (None, Outcome::Conflict(world.rows[0].clone()))
-    );
+    assert_eq!((row, outcome), (None, Outcome::Conflict(world.rows[0].clone())));
     assert_eq!(apply(Some(base), swap), (Some(folded), Outcome::Replaced));
 }
 
 #[test]
 fn an_operation_may_join_what_came_meanwhile_unless_its_dot_was_taken() {
-    let blind = |client, node| Step::Write {
-        client,
-        node,
-        blind: true,
-        delete: false,
-    };
+    let blind = |client, node| Step::Write { client, node, blind: true, delete: false };
     let mut world = World::default();
     world.take(&blind(0, 0)).expect("a write");
     let base = world.rows[0].clone();
     let minting = world.minting(0);
     let (planned, dot, written_at_us) = plan_event(base.clone(), &minting);
     let state = Bytes::from_static(b"s");
-    let made = plan_operation(
-        planned,
-        (dot, written_at_us),
-        (state, "t/p".into()),
-        None,
-        None,
-        20,
-    );
-    let join = Mutation::Join {
-        minted: base.minted,
-        made: made.clone(),
-        max_actors: 20,
-    };
+    let made = plan_operation(planned, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
+    let join = Mutation::Join { minted: base.minted, made: made.clone(), max_actors: 20 };
     // No peer sent anything, so this is what a swap would have stored.
-    assert_eq!(
-        apply(Some(base.clone()), join.clone()),
-        (Some(made), Outcome::Replaced)
-    );
+    assert_eq!(apply(Some(base.clone()), join.clone()), (Some(made), Outcome::Replaced));
     // A peer's write arrived: it stays as a sibling, and what the operation saw is gone.
     world.take(&blind(1, 1)).expect("a write");
-    let sync = Mutation::Sync {
-        set: world.rows[1].set.clone(),
-        max_actors: 20,
-    };
+    let sync = Mutation::Sync { set: world.rows[1].set.clone(), max_actors: 20 };
     let (met, _) = apply(Some(base.clone()), sync);
     let theirs: Vec<Dot> = world.rows[1].set.siblings().map(|(dot, _)| dot).collect();
     let (joined, outcome) = apply(met, join.clone());
@@ -213,19 +138,12 @@ fn an_operation_may_join_what_came_meanwhile_unless_its_dot_was_taken() {
     // This node has minted for another write, which may have the same dot.
     world.take(&blind(2, 0)).expect("a write");
     let (row, outcome) = apply(Some(world.rows[0].clone()), join);
-    assert_eq!(
-        (row, outcome),
-        (None, Outcome::Conflict(world.rows[0].clone()))
-    );
+    assert_eq!((row, outcome), (None, Outcome::Conflict(world.rows[0].clone())));
 }
 
 #[test]
 fn siblings_are_no_more_than_one_message_holds() {
-    let limits = SiblingLimits {
-        fold_above: None,
-        max_siblings: 100,
-        max_actors: 20,
-    };
+    let limits = SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 20 };
     // The values share one allocation.
     let value = bytes::Bytes::from(vec![0; 16 << 20]);
     let mut row = None;

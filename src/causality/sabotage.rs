@@ -250,10 +250,7 @@ pub fn clear() {
 /// In a release build, which has no planted bugs.
 pub fn with<T>(variant: Variant, run: impl FnOnce() -> T) -> T {
     let before = ON.replace(Some(variant));
-    assert!(
-        broken(variant),
-        "planted bugs need debug assertions; run this test without --release"
-    );
+    assert!(broken(variant), "planted bugs need debug assertions; run this test without --release");
     let result = run();
     ON.set(before);
     result

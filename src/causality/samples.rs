@@ -10,23 +10,12 @@ use crate::siblings::{SiblingSet, Version};
 
 /// What a node needs to mint. It uses this epoch if it needs a new one.
 pub fn minting(fresh_epoch: u64) -> Minting {
-    Minting {
-        node: NodeId(1),
-        incarnation: 7,
-        now_us: 1_000,
-        fresh_epoch: Epoch(fresh_epoch),
-    }
+    Minting { node: NodeId(1), incarnation: 7, now_us: 1_000, fresh_epoch: Epoch(fresh_epoch) }
 }
 
 /// A set that another node wrote.
 pub fn foreign_set(counter: u64, value: &'static str) -> SiblingSet {
-    let dot = Dot {
-        actor: Actor {
-            node: NodeId(99),
-            epoch: Epoch(9),
-        },
-        counter,
-    };
+    let dot = Dot { actor: Actor { node: NodeId(99), epoch: Epoch(9) }, counter };
     let version = Version {
         value: Some(Bytes::from_static(value.as_bytes())),
         content_type: "text/plain".into(),
@@ -47,11 +36,7 @@ pub fn row_after(writes: Vec<(bool, bool, u64, String)>) -> Row {
             continue;
         }
         let draft = Draft {
-            client: if informed {
-                row.set.context().clone()
-            } else {
-                Context::new()
-            },
+            client: if informed { row.set.context().clone() } else { Context::new() },
             value: (!value.is_empty()).then(|| Bytes::from(value)),
             content_type: "text/plain".into(),
             once: None,

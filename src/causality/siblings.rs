@@ -70,8 +70,7 @@ impl Version {
 
     /// The dot of the key that came with the client's write of this version.
     pub fn key(&self) -> Option<Dot> {
-        self.stands_for
-            .filter(|dot| is_key(dot.actor) && !is_mark(*dot))
+        self.stands_for.filter(|dot| is_key(dot.actor) && !is_mark(*dot))
     }
 
     /// Whether a fold made this version, whose own dot is `dot`, from several.
@@ -156,10 +155,7 @@ impl SiblingSet {
     /// The delta that replicates one write: that version and what its client had seen, and nothing
     /// else of the state.
     pub fn delta(client: &Context, dot: Dot, version: Version) -> Self {
-        let mut set = SiblingSet {
-            context: client.clone(),
-            siblings: SortedMap::new(),
-        };
+        let mut set = SiblingSet { context: client.clone(), siblings: SortedMap::new() };
         set.insert_written(dot, version);
         set
     }
@@ -175,9 +171,7 @@ impl SiblingSet {
     /// The version that a client wrote under this key, if it lives.
     pub fn written_as(&self, key: Dot) -> Option<Dot> {
         let mut versions = self.siblings.iter();
-        versions
-            .find(|(_, version)| version.key() == Some(key))
-            .map(|(dot, _)| *dot)
+        versions.find(|(_, version)| version.key() == Some(key)).map(|(dot, _)| *dot)
     }
 
     /// Whether the replica has never seen a write of the item.
@@ -226,10 +220,7 @@ impl SiblingSet {
     /// When the last of the item's values ends, in microseconds since the Unix epoch: none if one
     /// of them has no end, or if there is no value.
     pub fn ends_us(&self) -> Option<u64> {
-        let values = self
-            .siblings
-            .values()
-            .filter(|version| !version.is_tombstone());
+        let values = self.siblings.values().filter(|version| !version.is_tombstone());
         let last_us = values.map(Version::ends_us).max();
         last_us.filter(|last_us| *last_us != NEVER_US)
     }
@@ -266,10 +257,7 @@ impl SiblingSet {
                 context.add(Dot { counter, ..*dot }, 0);
             }
         }
-        SiblingSet {
-            context,
-            siblings: SortedMap::new(),
-        }
+        SiblingSet { context, siblings: SortedMap::new() }
     }
 
     /// An upper estimate of the encoded size in bytes: see [`Context::room_bytes`].
@@ -293,11 +281,7 @@ impl SiblingSet {
 
     /// The latest `written_at` of everything that was seen.
     pub fn newest_us(&self) -> u64 {
-        let living = self
-            .siblings
-            .values()
-            .map(|version| version.written_at_us)
-            .max();
+        let living = self.siblings.values().map(|version| version.written_at_us).max();
         self.context.newest_us().max(living.unwrap_or(0))
     }
 
@@ -380,8 +364,7 @@ impl SiblingSet {
         }
         let since_us = self.since_us();
         if since_us > 0 && !broken(Variant::ExpiredComesBack) {
-            self.siblings
-                .retain(|_, version| version.ends_us() > since_us);
+            self.siblings.retain(|_, version| version.ends_us() > since_us);
         }
         self.context.join(&other.context) || changed
     }

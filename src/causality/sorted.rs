@@ -31,9 +31,7 @@ impl<K, V> Default for SortedMap<K, V> {
 impl<K, V> SortedMap<K, V> {
     /// A map of nothing.
     pub const fn new() -> Self {
-        SortedMap {
-            entries: Vec::new(),
-        }
+        SortedMap { entries: Vec::new() }
     }
 
     /// How many entries there are.

@@ -150,11 +150,7 @@ impl Keeper {
         }
         if let Some(secrets) = &self.secrets {
             let nonce: Nonce = Dice::from_system().bytes();
-            let signed = Signed {
-                method: method.as_str(),
-                path,
-                body: body.as_bytes(),
-            };
+            let signed = Signed { method: method.as_str(), path, body: body.as_bytes() };
             let now_us = SystemClock::new().now().wall_us;
             let signature = signed.sign(secrets, now_us, &nonce);
             request = request.header(AUTHORIZATION, &signature)?;
@@ -252,10 +248,7 @@ fn warn_of_unconfirmed(answer: &Value, what: &str) {
 /// Warns that `t1` also covers `t10`, which few people mean.
 fn warn_of_prefixes(allow: &[String]) {
     for grant in allow {
-        if grant
-            .parse::<Grant>()
-            .is_ok_and(|grant| grant.ends_within_word())
-        {
+        if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
             logging::say(&format!(
                 "kinfold: warning: {grant} covers longer names, too, as t1 covers t10: end the \
                  prefix with what separates names in your keys, like t1%2F"
@@ -351,14 +344,7 @@ fn show_all(output: &Output, all: &Value) -> Result<(), CliError> {
         };
         let made = [&key["made_by"], &key["made_at"]].map(cell);
         let [made_by, made_at] = made;
-        vec![
-            cell(&key["id"]),
-            cell(&key["name"]),
-            allow.join(" "),
-            expires,
-            made_by,
-            made_at,
-        ]
+        vec![cell(&key["id"]), cell(&key["name"]), allow.join(" "), expires, made_by, made_at]
     };
     let rows = list(all, "keys").iter().map(row).collect();
     let header = ["id", "name", "allows", "expires", "made by", "made at"];
@@ -371,10 +357,8 @@ pub fn read_key(source: &Path) -> Result<String, CliError> {
         true => std::io::read_to_string(std::io::stdin())
             .map_err(|source| CliError::Input { source })?,
         false => {
-            let file = |source_error| CliError::File {
-                path: source.to_owned(),
-                source: source_error,
-            };
+            let file =
+                |source_error| CliError::File { path: source.to_owned(), source: source_error };
             let bytes = std::fs::read(source).map_err(file)?;
             let text = crate::text::as_utf8(&bytes).map_err(std::io::Error::other);
             String::from_utf8_lossy(&text.map_err(file)?).into_owned()

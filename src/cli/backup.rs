@@ -87,9 +87,7 @@ pub enum BackupCommand {
 /// A span like `30d`, in milliseconds.
 fn span(flag: &str, text: &str) -> Result<u64, CliError> {
     span_ms(text).ok_or_else(|| {
-        CliError::Usage(format!(
-            "{flag} is {text:?}; write a span with its unit, like 30d or 26h"
-        ))
+        CliError::Usage(format!("{flag} is {text:?}; write a span with its unit, like 30d or 26h"))
     })
 }
 
@@ -145,11 +143,7 @@ pub async fn run(common: &Common, args: BackupArgs) -> Result<(), CliError> {
         };
         return check(&output, file, max_age.as_deref()).await;
     };
-    let keep_ms = args
-        .keep
-        .as_deref()
-        .map(|text| span("--keep", text))
-        .transpose()?;
+    let keep_ms = args.keep.as_deref().map(|text| span("--keep", text)).transpose()?;
     let plan = BackupPlan {
         file: file.clone(),
         tables: args.table,
@@ -182,11 +176,7 @@ pub async fn run(common: &Common, args: BackupArgs) -> Result<(), CliError> {
         }));
     }
     let seconds = took_ms as f64 / 1_000.0;
-    let went_on = if report.resumed {
-        ", going on with an interrupted run"
-    } else {
-        ""
-    };
+    let went_on = if report.resumed { ", going on with an interrupted run" } else { "" };
     output.line(&format!(
         "{}: {} of {}; {} read, {} new or changed, {} gone, in {seconds:.1} s{went_on}",
         file.display(),
@@ -216,10 +206,7 @@ pub fn many(count: u64, one: &str) -> String {
 /// The metrics of a backup, for Prometheus.
 fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
-    let name = name
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('\n', "\\n");
+    let name = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
     let seconds = took_ms as f64 / 1_000.0;
     let all = [
         (
@@ -246,10 +233,7 @@ fn write_whole(path: &Path, text: &str) -> Result<(), CliError> {
     beside.push(".new");
     let beside = PathBuf::from(beside);
     let written = std::fs::write(&beside, text).and_then(|()| std::fs::rename(&beside, path));
-    written.map_err(|source| CliError::File {
-        path: path.to_owned(),
-        source,
-    })
+    written.map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
 async fn check(output: &Output, file: PathBuf, max_age: Option<&str>) -> Result<(), CliError> {
@@ -289,10 +273,7 @@ async fn check(output: &Output, file: PathBuf, max_age: Option<&str>) -> Result<
         ))?;
     }
     if report.damaged_count > 0 {
-        return Err(CliError::DamagedFile {
-            file: shown(&file),
-            count: report.damaged_count,
-        });
+        return Err(CliError::DamagedFile { file: shown(&file), count: report.damaged_count });
     }
     let (table, oldest_us) = match report.oldest {
         Some((table, at_us)) => (format!(" of table {table}"), at_us),

@@ -105,10 +105,7 @@ pub async fn run(common: &Common, args: BatchArgs) -> Result<(), CliError> {
     show(&output, &answers, failed)?;
     match failed {
         0 => Ok(()),
-        failed => Err(CliError::Incomplete {
-            failed,
-            requests: requests.len(),
-        }),
+        failed => Err(CliError::Incomplete { failed, requests: requests.len() }),
     }
 }
 
@@ -138,10 +135,7 @@ pub fn show(output: &Output, answers: &[Box<RawValue>], failed: usize) -> Result
     if output.json {
         // The answers are printed unchanged: parsing them would cut the digits of long numbers.
         let texts: Vec<&str> = answers.iter().map(|answer| answer.get()).collect();
-        return output.line(&format!(
-            "{{\"answers\":[{}],\"failed\":{failed}}}",
-            texts.join(",")
-        ));
+        return output.line(&format!("{{\"answers\":[{}],\"failed\":{failed}}}", texts.join(",")));
     }
     let rows = answers.iter().enumerate().map(|(at, answer)| {
         let answer = shown::item(answer.get());

@@ -237,9 +237,7 @@ impl BenchArgs {
     fn plan(&self, servers: Vec<Target>, access: &Access, has_sort_keys: bool) -> LoadPlan {
         let workload = Workload::from(self.workload);
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let threads = self
-            .threads
-            .map_or((cores / CORES_PER_THREAD).max(1), |n| n as usize);
+        let threads = self.threads.map_or((cores / CORES_PER_THREAD).max(1), |n| n as usize);
         let patience = match self.quorum.timeout_ms {
             None => PATIENCE,
             Some(timeout_ms) => Duration::from_millis(timeout_ms).saturating_add(MORE_PATIENCE),
@@ -305,10 +303,7 @@ async fn survey(args: &BenchArgs, endpoints: &str, access: &Access) -> Result<Su
             max_value_bytes,
         }));
     }
-    if let Some(reconciler) = definition["reconciler"]
-        .as_str()
-        .filter(|name| *name != "none")
-    {
+    if let Some(reconciler) = definition["reconciler"].as_str().filter(|name| *name != "none") {
         let path = format!("/v1/reconcilers/{}", segment(reconciler.as_bytes()));
         let module: Value = expect_success(client.get(&path).await?)?.json()?;
         let kind = module["kind"].as_str().unwrap_or_default();
@@ -395,10 +390,7 @@ impl<'a> Picture<'a> {
         // The file is not emptied yet, so that the chart of an earlier run stays if this one fails.
         let mut options = File::options();
         let opened = options.write(true).create(true).truncate(false).open(path);
-        let file = opened.map_err(|source| CliError::File {
-            path: path.to_owned(),
-            source,
-        })?;
+        let file = opened.map_err(|source| CliError::File { path: path.to_owned(), source })?;
         Ok(Picture { path, file })
     }
 
@@ -406,10 +398,7 @@ impl<'a> Picture<'a> {
         self.file
             .set_len(0)
             .and_then(|()| self.file.write_all(text.as_bytes()))
-            .map_err(|source| CliError::File {
-                path: self.path.to_owned(),
-                source,
-            })
+            .map_err(|source| CliError::File { path: self.path.to_owned(), source })
     }
 }
 
@@ -424,11 +413,8 @@ async fn stopped() {
 }
 
 async fn load(plan: &LoadPlan, output: &Output) -> Result<Loaded, CliError> {
-    let target = if output.json {
-        ProgressDrawTarget::hidden()
-    } else {
-        ProgressDrawTarget::stderr()
-    };
+    let target =
+        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let style =
         ProgressStyle::with_template("{bar:32} {human_pos} of {human_len} items, {eta} left");
     let bar = ProgressBar::with_draw_target(Some(plan.keys), target);

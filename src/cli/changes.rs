@@ -108,11 +108,7 @@ pub async fn run(common: &Common, args: ChangesArgs) -> Result<(), CliError> {
 /// Prints each change on a line of its own, since the number of changes is not known in advance.
 fn show(output: &Output, item: &Value) -> Result<(), CliError> {
     let key = match item.get("sort_key").or(item.get("sort_key_base64")) {
-        Some(_) => format!(
-            "{}/{}",
-            shown(item, "partition_key"),
-            shown(item, "sort_key")
-        ),
+        Some(_) => format!("{}/{}", shown(item, "partition_key"), shown(item, "sort_key")),
         None => shown(item, "partition_key"),
     };
     let is = |name: &str| item[name].as_bool().unwrap_or_default();

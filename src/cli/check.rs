@@ -57,10 +57,7 @@ pub struct CheckArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("{}: {source}; nodes would refuse it too", file.display())]
-    Invalid {
-        file: PathBuf,
-        source: InvalidModule,
-    },
+    Invalid { file: PathBuf, source: InvalidModule },
     #[error(transparent)]
     Samples(#[from] SamplesError),
     #[error(transparent)]
@@ -96,23 +93,15 @@ pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
     let loaded = sandbox
         .prepare(&bytes)
-        .map_err(|source| CheckError::Invalid {
-            file: args.file.clone(),
-            source,
-        })?;
+        .map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let clock = SystemClock::new();
     let begun_us = clock.now().wall_us;
     let bar = progress_bar(&output, args.cases);
-    let report = laws::check(
-        &sandbox,
-        &loaded,
-        &samples,
-        Settings::new(seed, args.cases),
-        &mut |done| {
+    let report =
+        laws::check(&sandbox, &loaded, &samples, Settings::new(seed, args.cases), &mut |done| {
             bar.set_position(done);
             ControlFlow::Continue(())
-        },
-    );
+        });
     bar.finish_and_clear();
     let checked = Checked {
         args,
@@ -141,11 +130,8 @@ pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
 /// Shows people the progress of the check; hidden where standard error is no terminal, and with
 /// `--json`.
 fn progress_bar(output: &Output, cases: u64) -> ProgressBar {
-    let target = if output.json {
-        ProgressDrawTarget::hidden()
-    } else {
-        ProgressDrawTarget::stderr()
-    };
+    let target =
+        if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
     let style = ProgressStyle::with_template(
         "{bar:32} {human_pos} of {human_len} cases, {per_sec}, {eta} left",
     );

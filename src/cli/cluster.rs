@@ -119,9 +119,7 @@ pub async fn run(common: &Common, command: ClusterCommand) -> Result<(), CliErro
 /// Refuses several endpoints, since it would be chance to which node the command goes.
 fn require_one_node(common: &Common) -> Result<(), CliError> {
     match common.endpoint.contains(',') {
-        true => Err(CliError::Usage(
-            "name the one node that is meant with --endpoint".to_owned(),
-        )),
+        true => Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned())),
         false => Ok(()),
     }
 }
@@ -199,9 +197,8 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
     let rows = list(answer, "members")
         .iter()
         .map(|member| {
-            let offset = member["clock_offset_us"]
-                .as_i64()
-                .map_or_else(|| "-".to_owned(), clock_offset);
+            let offset =
+                member["clock_offset_us"].as_i64().map_or_else(|| "-".to_owned(), clock_offset);
             let shown = [
                 "node",
                 "address",
@@ -273,15 +270,10 @@ fn access(members: &[Value]) -> Vec<String> {
         // A release without access keys does not need any.
         let mode = member["access"].as_str().unwrap_or("off");
         let posture = (mode.to_owned(), secrets);
-        alike
-            .entry(posture)
-            .or_default()
-            .push(cell(&member["node"]));
+        alike.entry(posture).or_default().push(cell(&member["node"]));
     }
     let everywhere = alike.len() == 1;
-    let told = alike
-        .iter()
-        .filter(|((mode, _), _)| !everywhere || mode != "off");
+    let told = alike.iter().filter(|((mode, _), _)| !everywhere || mode != "off");
     told.map(|((mode, secrets), nodes)| {
         let nodes = match everywhere {
             true => "all members".to_owned(),
@@ -338,16 +330,10 @@ mod tests {
         let member = |node: &str, mode: &str, secrets: &[&str]| json!({"node": node, "access": mode, "secrets": secrets});
         let off = [member("a", "off", &[]), json!({"node": "b"})];
         assert_eq!(access(&off), Vec::<String>::new());
-        let closed = [
-            member("a", "enforce", &["1f"]),
-            member("b", "enforce", &["1f"]),
-        ];
+        let closed = [member("a", "enforce", &["1f"]), member("b", "enforce", &["1f"])];
         let line = "access mode enforce: all members, with secrets 1f";
         assert_eq!(access(&closed), [line]);
-        let half = [
-            member("a", "enforce", &["1f", "2e"]),
-            member("b", "off", &[]),
-        ];
+        let half = [member("a", "enforce", &["1f", "2e"]), member("b", "off", &[])];
         let lines = [
             "access mode enforce: a, with secrets 1f and 2e",
             "access mode off: b, with no secret",

@@ -49,10 +49,8 @@ pub fn run(common: &Common, command: ConfigCommand) -> Result<(), CliError> {
 }
 
 fn check(output: &Output, config: &Config) -> Result<(), CliError> {
-    crate::server::check(config).map_err(|source| CliError::BadConfig {
-        file: config.file.clone(),
-        source,
-    })?;
+    crate::server::check(config)
+        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     if output.json {
         return output.json(&json!({
             "file": config.file,
@@ -115,11 +113,7 @@ fn from(setting: &Setting, file: &str) -> String {
         Origin::File(line) => format!("{file} line {line}"),
         Origin::Override => {
             let key = setting.key.trim_start_matches("node.");
-            format!(
-                "--{} or KINFOLD_{}",
-                key.replace('_', "-"),
-                key.to_uppercase()
-            )
+            format!("--{} or KINFOLD_{}", key.replace('_', "-"), key.to_uppercase())
         }
     }
 }

@@ -40,11 +40,7 @@ pub struct CopyArgs {
 
 pub async fn run(common: &Common, args: CopyArgs) -> Result<(), CliError> {
     let output = common.output();
-    let plan = CopyPlan {
-        from: args.old,
-        to: args.new,
-        switch: args.switch,
-    };
+    let plan = CopyPlan { from: args.old, to: args.new, switch: args.switch };
     let sources = sources(common)?;
     let mut watch = watcher(&output);
     let asked = plan.clone();
@@ -57,10 +53,7 @@ pub async fn run(common: &Common, args: CopyArgs) -> Result<(), CliError> {
 
 /// Shows which items cannot go over.
 fn list_conflicts(output: &Output, error: &BackupError) -> Result<(), CliError> {
-    let BackupError::Conflicts {
-        conflicts, more, ..
-    } = error.cause()
-    else {
+    let BackupError::Conflicts { conflicts, more, .. } = error.cause() else {
         return Ok(());
     };
     if output.json {

@@ -38,11 +38,7 @@ pub struct DeleteArgs {
 
 pub async fn run(common: &Common, args: DeleteArgs) -> Result<(), CliError> {
     let output = common.output();
-    let name = ItemName {
-        table: args.table,
-        partition_key: args.key,
-        sort_key: args.sort_key,
-    };
+    let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let request = args.quorum.apply(Request::delete(name.path()));
     let request = args.context.apply(request)?;
     let client = common.client_for(args.quorum.timeout_ms)?;

@@ -105,9 +105,7 @@ pub struct DevArgs {
 
 fn site(text: &str) -> Result<String, String> {
     let parsed = text.parse::<crate::api::access::browsers::Site>();
-    parsed
-        .map(|_| text.to_owned())
-        .map_err(|why| why.to_string())
+    parsed.map(|_| text.to_owned()).map_err(|why| why.to_string())
 }
 
 pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
@@ -127,10 +125,8 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
     let bound = bind_all(args.port_base, args.nodes)?;
     let addresses: Vec<SocketAddr> = bound.iter().map(Listener::address).collect();
     let scheme = if args.secure { "https" } else { "http" };
-    let endpoints: Vec<String> = addresses
-        .iter()
-        .map(|address| format!("{scheme}://{address}"))
-        .collect();
+    let endpoints: Vec<String> =
+        addresses.iter().map(|address| format!("{scheme}://{address}")).collect();
     let closed = match args.secure {
         true => Some(Closed::make(&data_dir.join("access"))?),
         false => None,
@@ -158,10 +154,7 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
             // The settings of these nodes never change.
             let (_, reloads) = watch::channel(config.clone());
             let result = serve::host(config, listener, stopped, reloads).await;
-            result.map_err(|source| CliError::Node {
-                node: name.to_owned(),
-                source,
-            })
+            result.map_err(|source| CliError::Node { node: name.to_owned(), source })
         });
     }
     drop(stopped);
@@ -183,10 +176,7 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
 
 fn temporary_folder() -> Result<tempfile::TempDir, CliError> {
     let folder = tempfile::Builder::new().prefix("kinfold-dev-").tempdir();
-    folder.map_err(|source| CliError::File {
-        path: std::env::temp_dir(),
-        source,
-    })
+    folder.map_err(|source| CliError::File { path: std::env::temp_dir(), source })
 }
 
 /// Refuses a folder with the data of more nodes than these: they would wait for the missing one.
@@ -205,10 +195,7 @@ fn check_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
 /// The result of a node's task. A task that panicked counts as failed.
 fn flatten(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> Result<(), CliError> {
     ended.unwrap_or_else(|panic| {
-        Err(CliError::Node {
-            node: "of several".to_owned(),
-            source: panic.into(),
-        })
+        Err(CliError::Node { node: "of several".to_owned(), source: panic.into() })
     })
 }
 
@@ -241,11 +228,7 @@ fn config(
     };
     // With more replicas than nodes, a write would wait for a node that does not exist.
     let copies = format!("]\nn = {}\n", seeds.len());
-    Ok(Config::parse(
-        &(TABLES.replace("]\n", &copies) + STRICT_TABLES),
-        "dev",
-        settings,
-    )?)
+    Ok(Config::parse(&(TABLES.replace("]\n", &copies) + STRICT_TABLES), "dev", settings)?)
 }
 
 /// Waits until the nodes are ready, shows the examples, and waits for the end.
@@ -322,26 +305,17 @@ async fn all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError
     };
     let waited = tokio::time::timeout(READY_PATIENCE, waiting).await;
     waited.unwrap_or_else(|_| {
-        Err(CliError::NotReady {
-            seconds: READY_PATIENCE.as_secs(),
-            detail: last,
-        })
+        Err(CliError::NotReady { seconds: READY_PATIENCE.as_secs(), detail: last })
     })
 }
 
 /// Whether a node is ready, or why not.
 async fn is_ready(client: &Client, count: usize) -> Result<(), String> {
-    let readiness = client
-        .get("/readyz")
-        .await
-        .map_err(|error| error.to_string())?;
+    let readiness = client.get("/readyz").await.map_err(|error| error.to_string())?;
     if readiness.status != StatusCode::OK {
         return Err(readiness.problem().detail);
     }
-    let cluster = client
-        .get("/v1/cluster")
-        .await
-        .map_err(|error| error.to_string())?;
+    let cluster = client.get("/v1/cluster").await.map_err(|error| error.to_string())?;
     let view: Value = cluster.json().map_err(|error| error.to_string())?;
     let up = list(&view, "members")
         .iter()
@@ -366,11 +340,7 @@ fn what_to_try(endpoints: &[String], data_dir: &Path, is_kept: bool) -> String {
         _ => "three nodes are ready",
     };
     let all = endpoints.join(" ");
-    let fate = if is_kept {
-        "kept"
-    } else {
-        "removed at the end"
-    };
+    let fate = if is_kept { "kept" } else { "removed at the end" };
     format!(
         r#"kinfold: {nodes}: {all}
 data in {dir} ({fate}); Ctrl-C stops them

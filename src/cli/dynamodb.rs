@@ -54,18 +54,11 @@ pub struct DynamoDbArgs {
 /// A folder that goes with this process.
 fn passing_folder() -> Result<tempfile::TempDir, CliError> {
     let free = rustix::fs::statvfs(MEMORY).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
-    let parent = if free >= ROOM_BYTES {
-        MEMORY.into()
-    } else {
-        std::env::temp_dir()
-    };
+    let parent = if free >= ROOM_BYTES { MEMORY.into() } else { std::env::temp_dir() };
     remove_orphans(&parent);
     let name = format!("{PREFIX}{}-{}-", processes(), std::process::id());
     let folder = tempfile::Builder::new().prefix(&name).tempdir_in(&parent);
-    folder.map_err(|source| CliError::File {
-        path: parent,
-        source,
-    })
+    folder.map_err(|source| CliError::File { path: parent, source })
 }
 
 /// What tells this process's namespace of ids from those of other containers, which may share the folder.
@@ -101,10 +94,7 @@ pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
         name: Some("dynamodb".to_owned()),
         listen: Some(listener.address().to_string()),
         advertise: Some(near.to_string()),
-        data_dir: args
-            .data_dir
-            .clone()
-            .or(passing.as_ref().map(|it| it.path().to_owned())),
+        data_dir: args.data_dir.clone().or(passing.as_ref().map(|it| it.path().to_owned())),
         // What goes with the process need not be on a disk before an answer.
         durability: passing.as_ref().map(|_| Durability::Os),
         ..NodeSettings::default()
@@ -131,8 +121,5 @@ pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
     // The settings of this node never change.
     let (_, reloads) = watch::channel(config.clone());
     let ended = serve::host(config, listener, stopped, reloads).await;
-    ended.map_err(|source| CliError::Node {
-        node: "dynamodb".to_owned(),
-        source,
-    })
+    ended.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })
 }

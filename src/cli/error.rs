@@ -52,11 +52,7 @@ pub enum CliError {
     },
     /// A module breaks a law. The counterexample has been shown.
     #[error("{module} is not lawful: {law} does not hold; {advice}")]
-    Unlawful {
-        module: String,
-        law: String,
-        advice: &'static str,
-    },
+    Unlawful { module: String, law: String, advice: &'static str },
     /// The law check had no cases for a module. The reason has been shown.
     #[error(
         "nothing is known of {module}: give it samples of its own, or check it with --samples DIR"
@@ -64,21 +60,13 @@ pub enum CliError {
     Unchecked { module: String },
     /// Clients would get something else with this module. The differences have been shown.
     #[error("not the same everywhere: of {tried} items tried in {table}, {what}")]
-    Differs {
-        table: String,
-        what: String,
-        tried: u64,
-    },
+    Differs { table: String, what: String, tried: u64 },
     /// A module cannot fold or read stored items. They have been listed.
     #[error(
         "{name} does not take {failed} of the {tried} items that it would have to fold or read; push \
          a version that does, or go back: kinfold reconciler rollback {name}"
     )]
-    Fails {
-        name: String,
-        failed: u64,
-        tried: u64,
-    },
+    Fails { name: String, failed: u64, tried: u64 },
     /// A module returned nothing for stored versions. The versions have been shown.
     #[error("{module} does not fold these versions: {reason}")]
     NotFolded { module: String, reason: String },
@@ -95,11 +83,7 @@ pub enum CliError {
     Incomplete { failed: usize, requests: usize },
     /// A simulated cluster broke a promise.
     #[error("{failed} of {seeds} seeds failed; play the first one again: {first}")]
-    Invariant {
-        failed: usize,
-        seeds: u64,
-        first: String,
-    },
+    Invariant { failed: usize, seeds: u64, first: String },
     /// Some of the simulator's checks were evaluated in none of many seeds.
     #[error(
         "these checks ran in none of {seeds} seeds, so the result does not cover them: {checks}"
@@ -117,21 +101,12 @@ pub enum CliError {
     )]
     PartlyRestored { missing: String, may_pass: bool },
     #[error("{file}: the newest backup{table} was finished {age} ago, more than {most}")]
-    OldBackup {
-        file: String,
-        table: String,
-        age: String,
-        most: String,
-    },
+    OldBackup { file: String, table: String, age: String, most: String },
     #[error(
         "{file}: the newest backup{table} is of {at}, which is yet to come: a clock was wrong, then or \
          now; nobody can say how old it is until there is a new one"
     )]
-    BackupOfTomorrow {
-        file: String,
-        table: String,
-        at: String,
-    },
+    BackupOfTomorrow { file: String, table: String, at: String },
     #[error(transparent)]
     Bench(#[from] BenchError),
     #[error(transparent)]
@@ -161,11 +136,7 @@ pub enum CliError {
     #[error("cannot write the answer: {source}")]
     Output { source: io::Error },
     #[error("cannot listen on {address}: {source}; {advice}")]
-    Bind {
-        address: String,
-        source: io::Error,
-        advice: &'static str,
-    },
+    Bind { address: String, source: io::Error, advice: &'static str },
     #[error("cannot start the runtime: {source}")]
     Runtime { source: io::Error },
     #[error("cannot listen for signals: {source}")]
@@ -282,12 +253,7 @@ impl CliError {
     /// Adds to an error how many requests of earlier batches were carried out.
     pub fn in_batch(self, done: usize) -> CliError {
         match self {
-            CliError::Refused {
-                status,
-                code,
-                detail,
-                hint,
-            } if done > 0 => CliError::Refused {
+            CliError::Refused { status, code, detail, hint } if done > 0 => CliError::Refused {
                 status,
                 code,
                 detail: format!(
@@ -313,9 +279,7 @@ impl CliError {
             .find(|text| !text.is_empty())
             .unwrap_or_else(|| {
                 let reason = reply.status.canonical_reason();
-                reason
-                    .unwrap_or("the node refused without a reason")
-                    .to_owned()
+                reason.unwrap_or("the node refused without a reason").to_owned()
             });
         CliError::Refused {
             status: reply.status,
@@ -386,9 +350,5 @@ fn hint(code: &str, retry_after: Option<&str>) -> String {
 
 /// The answer, if it is a success.
 pub fn expect_success(reply: Reply) -> Result<Reply, CliError> {
-    if reply.status.is_success() {
-        Ok(reply)
-    } else {
-        Err(CliError::refused(&reply))
-    }
+    if reply.status.is_success() { Ok(reply) } else { Err(CliError::refused(&reply)) }
 }

@@ -25,11 +25,7 @@ fn short_dot(dot: &Value) -> String {
 
 fn names(value: &Value, key: &str) -> String {
     let names: Vec<String> = list(value, key).iter().map(cell).collect();
-    if names.is_empty() {
-        "-".to_owned()
-    } else {
-        names.join(" ")
-    }
+    if names.is_empty() { "-".to_owned() } else { names.join(" ") }
 }
 
 fn sibling_row(sibling: &Value) -> Vec<String> {
@@ -59,16 +55,9 @@ fn replica_row(replica: &Value) -> Vec<String> {
     };
     vec![
         cell(&replica["node"]),
-        if replica["primary"] == true {
-            "primary".to_owned()
-        } else {
-            "fallback".to_owned()
-        },
+        if replica["primary"] == true { "primary".to_owned() } else { "fallback".to_owned() },
         saw,
-        replica["state"]
-            .as_str()
-            .map_or("-", |hash| &hash[..8.min(hash.len())])
-            .to_owned(),
+        replica["state"].as_str().map_or("-", |hash| &hash[..8.min(hash.len())]).to_owned(),
     ]
 }
 
@@ -80,26 +69,15 @@ pub fn show(output: &Output, explanation: &Value) -> Result<(), CliError> {
         None => cell(&explanation["status"]),
     };
     output.line(&format!("A plain read answers {plain}."))?;
-    let siblings: Vec<Vec<String>> = list(explanation, "siblings")
-        .iter()
-        .map(sibling_row)
-        .collect();
+    let siblings: Vec<Vec<String>> =
+        list(explanation, "siblings").iter().map(sibling_row).collect();
     if !siblings.is_empty() {
         output.line("")?;
-        let header = [
-            "sibling",
-            "written through",
-            "at",
-            "bytes",
-            "type",
-            "held by",
-        ];
+        let header = ["sibling", "written through", "at", "bytes", "type", "held by"];
         output.table(&header, siblings)?;
     }
-    let replicas: Vec<Vec<String>> = list(explanation, "replicas")
-        .iter()
-        .map(replica_row)
-        .collect();
+    let replicas: Vec<Vec<String>> =
+        list(explanation, "replicas").iter().map(replica_row).collect();
     if !replicas.is_empty() {
         output.line("")?;
         output.table(&["replica", "place", "holds", "state"], replicas)?;

@@ -51,11 +51,7 @@ pub struct GetArgs {
 
 pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
     let output = common.output();
-    let name = ItemName {
-        table: args.table,
-        partition_key: args.key,
-        sort_key: args.sort_key,
-    };
+    let name = ItemName { table: args.table, partition_key: args.key, sort_key: args.sort_key };
     let mut request = args.quorum.apply(Request::get(name.path()));
     if args.siblings {
         request = request.query("siblings", "true");
@@ -84,11 +80,7 @@ pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
         return Err(unresolved(&name, &reply));
     }
     let reply = expect_success(reply)?;
-    if args.siblings {
-        print_siblings(&output, &reply)
-    } else {
-        item::print_value(&output, &reply)
-    }
+    if args.siblings { print_siblings(&output, &reply) } else { item::print_value(&output, &reply) }
 }
 
 /// The error for unresolved siblings, with the way to settle them.
@@ -96,10 +88,7 @@ pub fn unresolved(name: &ItemName, reply: &Reply) -> CliError {
     CliError::Unresolved {
         item: name.shown(),
         item_words: name.words(),
-        siblings: reply
-            .header("kinfold-siblings")
-            .unwrap_or("several")
-            .to_owned(),
+        siblings: reply.header("kinfold-siblings").unwrap_or("several").to_owned(),
         reason: reply
             .header("kinfold-reconcile-error")
             .map_or_else(String::new, |reason| format!(" ({reason})")),

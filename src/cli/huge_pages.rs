@@ -28,9 +28,6 @@ mod tests {
         let status = std::fs::read_to_string("/proc/self/status").expect("this process's status");
         let enabled = status.lines().find(|line| line.starts_with("THP_enabled"));
         // Older kernels do not tell.
-        assert!(
-            enabled.is_none_or(|line| line.ends_with('0')),
-            "{enabled:?}"
-        );
+        assert!(enabled.is_none_or(|line| line.ends_with('0')), "{enabled:?}");
     }
 }

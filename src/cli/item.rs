@@ -47,11 +47,7 @@ impl ItemName {
     }
 
     fn joined(&self, separator: &str) -> String {
-        let mut text = format!(
-            "{}{separator}{}",
-            self.table,
-            self.partition_key.to_string_lossy()
-        );
+        let mut text = format!("{}{separator}{}", self.table, self.partition_key.to_string_lossy());
         if let Some(sort_key) = &self.sort_key {
             text.push_str(separator);
             text.push_str(&sort_key.to_string_lossy());
@@ -153,10 +149,7 @@ impl ContextArgs {
         match (&self.context, &self.context_file) {
             (Some(token), _) => Ok(request.context(token)?),
             (None, Some(path)) => {
-                let failed = |source| CliError::File {
-                    path: path.clone(),
-                    source,
-                };
+                let failed = |source| CliError::File { path: path.clone(), source };
                 let token = read_context(path).map_err(failed)?;
                 Ok(request.context(&token)?)
             }
@@ -176,9 +169,7 @@ impl ContextArgs {
     }
 
     pub fn remember(&self, reply: &Reply) -> Result<(), CliError> {
-        self.context_file
-            .as_deref()
-            .map_or(Ok(()), |path| write_context(path, reply))
+        self.context_file.as_deref().map_or(Ok(()), |path| write_context(path, reply))
     }
 }
 
@@ -221,10 +212,8 @@ pub fn write_context(path: &Path, reply: &Reply) -> Result<(), CliError> {
     let Some(context) = reply.context() else {
         return Ok(());
     };
-    std::fs::write(path, format!("{context}\n")).map_err(|source| CliError::File {
-        path: path.to_owned(),
-        source,
-    })
+    std::fs::write(path, format!("{context}\n"))
+        .map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
 /// Reads a file, or standard input when there is none, up to the limit.
@@ -242,10 +231,7 @@ pub fn read_input(path: Option<&Path>) -> Result<Vec<u8>, CliError> {
         None => read(&mut std::io::stdin().lock()).map_err(|source| CliError::Input { source }),
         Some(path) => std::fs::File::open(path)
             .and_then(|mut file| read(&mut file))
-            .map_err(|source| CliError::File {
-                path: path.to_owned(),
-                source,
-            }),
+            .map_err(|source| CliError::File { path: path.to_owned(), source }),
     }
 }
 
@@ -299,16 +285,12 @@ fn value_in_json(reply: &Reply) -> String {
     let text = text.flatten().map(|text| text.replace(['\r', '\n'], " "));
     let shown = InJson {
         value: encode(&reply.body),
-        json: text
-            .as_deref()
-            .and_then(|text| serde_json::from_str(text).ok()),
+        json: text.as_deref().and_then(|text| serde_json::from_str(text).ok()),
         content_type,
         context: reply.context(),
         etag: reply.header("etag"),
         version: version(reply),
-        siblings: reply
-            .header("kinfold-siblings")
-            .and_then(|count| count.parse().ok()),
+        siblings: reply.header("kinfold-siblings").and_then(|count| count.parse().ok()),
         reconciler: reply.header("kinfold-reconciler"),
         expires: reply.header("kinfold-expires"),
     };
@@ -332,11 +314,7 @@ pub fn print_written(output: &Output, reply: &Reply, done: &str) -> Result<(), C
     }
     let version = version(reply);
     if output.json {
-        let written = Written {
-            context: reply.context(),
-            etag: reply.header("etag"),
-            version,
-        };
+        let written = Written { context: reply.context(), etag: reply.header("etag"), version };
         return output.line(&serde_json::to_string(&written).expect("it is text"));
     }
     match version {
@@ -355,9 +333,5 @@ pub fn expiring(request: Request, end: Option<&str>) -> Request {
 
 /// Prints an answer with a value.
 pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
-    if output.json {
-        output.line(&value_in_json(reply))
-    } else {
-        output.bytes(&reply.body)
-    }
+    if output.json { output.line(&value_in_json(reply)) } else { output.bytes(&reply.body) }
 }

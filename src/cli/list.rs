@@ -93,11 +93,7 @@ impl ListArgs {
             path.push_str(&segment(key.as_encoded_bytes()));
         }
         let mut request = self.quorum.apply(Request::get(path));
-        let of_keys = [
-            ("prefix", &self.prefix),
-            ("start", &self.start),
-            ("end", &self.end),
-        ];
+        let of_keys = [("prefix", &self.prefix), ("start", &self.start), ("end", &self.end)];
         for (name, value) in of_keys {
             if let Some(value) = value {
                 request = request.query_bytes(name, value.as_encoded_bytes());
@@ -118,11 +114,8 @@ impl ListArgs {
             request = request.query("reverse", "false");
         }
         let limit = limit.map(|limit| limit.to_string());
-        let texts = [
-            ("segment", self.segment.as_deref()),
-            ("limit", limit.as_deref()),
-            ("cursor", cursor),
-        ];
+        let texts =
+            [("segment", self.segment.as_deref()), ("limit", limit.as_deref()), ("cursor", cursor)];
         for (name, value) in texts {
             if let Some(value) = value {
                 request = request.query(name, value);
@@ -174,22 +167,13 @@ async fn all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), Cl
     let mut left = args.limit;
     let mut tries = 0;
     loop {
-        let request = args
-            .request(cursor.as_deref(), left)
-            .header(ACCEPT, "application/x-ndjson")?;
+        let request =
+            args.request(cursor.as_deref(), left).header(ACCEPT, "application/x-ndjson")?;
         let mut printer = Printer::new(output, left);
-        let reply = client
-            .lines(request, PATIENCE, |line| printer.take(line))
-            .await;
+        let reply = client.lines(request, PATIENCE, |line| printer.take(line)).await;
         // The complete lines are good, however the stream ended.
         printer.flush();
-        let Printer {
-            left: still,
-            failed,
-            ended,
-            cursor: reached,
-            ..
-        } = printer;
+        let Printer { left: still, failed, ended, cursor: reached, .. } = printer;
         if let Some(error) = failed {
             return Err(error);
         }

@@ -166,11 +166,7 @@ impl Common {
     /// A client without a key, for requests that are signed.
     fn client_without_key(&self) -> Result<Client, CliError> {
         let access = self.authorities()?;
-        Ok(Client::with_access(
-            &self.endpoint,
-            DEFAULT_TIMEOUT,
-            &access,
-        )?)
+        Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT, &access)?)
     }
 
     /// A client that waits at least as long as a server with this timeout.
@@ -178,11 +174,7 @@ impl Common {
         let asked = Duration::from_millis(timeout_ms.unwrap_or(0));
         // This is longer than the server's own timeout, so that its answer says what failed.
         let patience = asked.saturating_add(Duration::from_secs(5));
-        Ok(Client::with_access(
-            &self.endpoint,
-            DEFAULT_TIMEOUT.max(patience),
-            &self.access()?,
-        )?)
+        Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT.max(patience), &self.access()?)?)
     }
 
     fn output(&self) -> Output {
@@ -299,10 +291,7 @@ fn usage_line(error: &clap::Error) -> String {
 }
 
 fn dispatch(cli: Cli) -> Result<(), CliError> {
-    let serves = matches!(
-        cli.command,
-        Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_)
-    );
+    let serves = matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
     if !serves {
         huge_pages::refuse();
         // A node writes these warnings to its log.
@@ -323,10 +312,7 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
         // A command that sends a single request needs no further threads.
         tokio::runtime::Builder::new_current_thread()
     };
-    let runtime = builder
-        .enable_all()
-        .build()
-        .map_err(|source| CliError::Runtime { source })?;
+    let runtime = builder.enable_all().build().map_err(|source| CliError::Runtime { source })?;
     let result = runtime.block_on(execute(cli));
     runtime.shutdown_timeout(LINGER);
     result

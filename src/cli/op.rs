@@ -54,15 +54,9 @@ pub async fn run(common: &Common, args: OpArgs) -> Result<(), CliError> {
         Err(error) => return Err(CliError::Usage(format!("the operation: {error}"))),
     };
     if let Err(error) = serde_json::from_slice::<serde::de::IgnoredAny>(&operation) {
-        return Err(CliError::Usage(format!(
-            "the operation is not JSON: {error}"
-        )));
+        return Err(CliError::Usage(format!("the operation is not JSON: {error}")));
     }
-    let name = ItemName {
-        table: args.table,
-        partition_key: args.key,
-        sort_key: rest.pop(),
-    };
+    let name = ItemName { table: args.table, partition_key: args.key, sort_key: rest.pop() };
     let path = format!("{}/operations", name.path());
     let request = Request::post(path, operation).content_type("application/json")?;
     let request = item::expiring(request, args.expires.as_deref());

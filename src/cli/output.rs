@@ -37,10 +37,7 @@ pub struct Output {
 
 impl Output {
     pub fn new(json: bool) -> Self {
-        Output {
-            json,
-            terminal: std::io::stdout().is_terminal(),
-        }
+        Output { json, terminal: std::io::stdout().is_terminal() }
     }
 
     /// Prints bytes as they are; on a terminal it adds a line end if there is none.
@@ -157,11 +154,7 @@ pub fn preview(bytes: &[u8]) -> String {
         }
         None => {
             let most = PREVIEW_CHARS / 2 - 1;
-            let hex: String = bytes
-                .iter()
-                .take(most)
-                .map(|b| format!("{b:02x}"))
-                .collect();
+            let hex: String = bytes.iter().take(most).map(|b| format!("{b:02x}")).collect();
             (format!("0x{hex}"), bytes.len() <= most)
         }
     };

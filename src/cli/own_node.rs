@@ -72,20 +72,13 @@ fn target(config: &Config) -> anyhow::Result<Target> {
 
 /// Asks the node whether it serves, or why not.
 pub async fn ask(config: &Config) -> Result<(), CliError> {
-    let target = target(config).map_err(|source| CliError::BadConfig {
-        file: config.file.clone(),
-        source,
-    })?;
+    let target = target(config)
+        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     let endpoints = || target.address().to_owned();
     let stream = target.dial(PATIENCE).await;
-    let stream = stream.map_err(|source| ClientError::Unreachable {
-        endpoints: endpoints(),
-        source,
-    })?;
-    let broken = |source| ClientError::Broken {
-        endpoint: endpoints(),
-        source,
-    };
+    let stream =
+        stream.map_err(|source| ClientError::Unreachable { endpoints: endpoints(), source })?;
+    let broken = |source| ClientError::Broken { endpoint: endpoints(), source };
     let request = Request::get("/readyz").header(HOST, target.address());
     let request = request.body(Empty::<Bytes>::new()).expect("a request");
     let asking = async {
@@ -94,19 +87,14 @@ pub async fn ask(config: &Config) -> Result<(), CliError> {
         tokio::spawn(connection);
         sender.send_request(request).await
     };
-    let timed_out = |_| ClientError::TimedOut {
-        endpoint: endpoints(),
-        after: PATIENCE,
-    };
+    let timed_out = |_| ClientError::TimedOut { endpoint: endpoints(), after: PATIENCE };
     let answer = tokio::time::timeout(PATIENCE, asking).await;
     let answer: Response<_> = answer.map_err(timed_out)?.map_err(broken)?;
     if answer.status().is_success() {
         return Ok(());
     }
     let body = Limited::new(answer.into_body(), MAX_ANSWER_BYTES).collect();
-    let body = tokio::time::timeout(PATIENCE, body)
-        .await
-        .map_err(timed_out)?;
+    let body = tokio::time::timeout(PATIENCE, body).await.map_err(timed_out)?;
     let problem = body.ok().map(http_body_util::Collected::to_bytes);
     let problem = problem.and_then(|body| serde_json::from_slice::<Value>(&body).ok());
     Err(CliError::refused_late(&problem.unwrap_or_default()))

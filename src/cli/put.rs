@@ -77,11 +77,7 @@ impl PutArgs {
                     .to_owned(),
             ));
         };
-        let value = if value == "-" {
-            item::read_input(None)?
-        } else {
-            value.into_encoded_bytes()
-        };
+        let value = if value == "-" { item::read_input(None)? } else { value.into_encoded_bytes() };
         Ok((rest.pop(), value))
     }
 }
@@ -89,11 +85,7 @@ impl PutArgs {
 pub async fn run(common: &Common, mut args: PutArgs) -> Result<(), CliError> {
     let output = common.output();
     let (sort_key, value) = args.sort_key_and_value()?;
-    let name = ItemName {
-        table: args.table,
-        partition_key: args.key,
-        sort_key,
-    };
+    let name = ItemName { table: args.table, partition_key: args.key, sort_key };
     let (value, content_type) = match &args.content_type {
         Some(said) => (value, said.as_str()),
         None => item::with_content_type(value),

@@ -129,9 +129,7 @@ fn whole(report: &Report) -> Result<(), CliError> {
     let refused: usize = report.tables.iter().map(|table| table.refused.len()).sum();
     let missing = [(report.failed.len(), "table"), (refused, "item")];
     let missing = missing.iter().filter(|(count, _)| *count > 0);
-    let missing: Vec<String> = missing
-        .map(|(count, one)| many(*count as u64, one))
-        .collect();
+    let missing: Vec<String> = missing.map(|(count, one)| many(*count as u64, one)).collect();
     if missing.is_empty() {
         return Ok(());
     }
@@ -169,13 +167,7 @@ fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> 
     for (name, why) in report.tables.iter().flat_map(|table| &table.refused) {
         output.line(&format!("left out: {name}: {why}"))?;
     }
-    for Failed {
-        name,
-        why,
-        is_closed,
-        ..
-    } in &report.failed
-    {
+    for Failed { name, why, is_closed, .. } in &report.failed {
         let next = match is_closed {
             true => "it stays closed, and the same command goes on with it".to_owned(),
             false => format!("--table {name} --as {name} tries it alone"),
@@ -205,9 +197,7 @@ fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> 
 fn point(text: Option<&str>) -> Result<Option<u64>, CliError> {
     let point = text.map(|text| {
         expires::point(text.trim()).ok_or_else(|| {
-            CliError::Usage(format!(
-                "--at is {text:?}; write a time like 2026-12-18T03:00:00Z"
-            ))
+            CliError::Usage(format!("--at is {text:?}; write a time like 2026-12-18T03:00:00Z"))
         })
     });
     point.transpose()
@@ -229,10 +219,7 @@ async fn write(common: &Common, args: RestoreArgs, into: String) -> Result<(), C
             return Err(CliError::Usage(text.to_owned()));
         }
     };
-    let common = Common {
-        key: None,
-        ..common.clone()
-    };
+    let common = Common { key: None, ..common.clone() };
     let plan = live::LiveRestorePlan {
         file: args.file,
         table: args.table.unwrap_or_default(),

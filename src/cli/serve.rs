@@ -62,10 +62,7 @@ pub struct NodeConfigArgs {
 impl NodeConfigArgs {
     /// The settings of this file, and those that override them.
     pub fn new(file: PathBuf, node: NodeArgs) -> Self {
-        NodeConfigArgs {
-            config: Some(file),
-            node,
-        }
+        NodeConfigArgs { config: Some(file), node }
     }
 
     /// Reads the file.
@@ -87,10 +84,7 @@ pub struct LogArgs {
 
 impl LogArgs {
     pub fn start(&self, default: &str) -> Result<(), CliError> {
-        start_log(
-            Some(self.log.as_deref().unwrap_or(default)),
-            self.log_format,
-        )
+        start_log(Some(self.log.as_deref().unwrap_or(default)), self.log_format)
     }
 }
 
@@ -118,12 +112,7 @@ pub struct NodeArgs {
     #[arg(long, env = "KINFOLD_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Whom to ask for the cluster; the first one founds it [default: itself]
-    #[arg(
-        long,
-        env = "KINFOLD_SEEDS",
-        value_name = "HOST:PORT,…",
-        value_delimiter = ','
-    )]
+    #[arg(long, env = "KINFOLD_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',')]
     seeds: Option<Vec<String>>,
     /// The share of the data relative to other nodes [default: 1]
     #[arg(long, env = "KINFOLD_WEIGHT")]
@@ -174,10 +163,8 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
     config.node.tells_founding = true;
     start_log(config.node.log.as_deref(), args.log_format)?;
     // These are mistakes in a file, which a restart cannot mend.
-    crate::server::check(&config).map_err(|source| CliError::BadConfig {
-        file: config.file.clone(),
-        source,
-    })?;
+    crate::server::check(&config)
+        .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     raise_file_limit();
     let listener = bind(config.node.listen)?;
     let name = config.node.name.clone();
@@ -191,10 +178,7 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
     let reloading = tokio::spawn(reload_on_hangup(args.told, changed));
     let mut node = std::pin::pin!(host(config, listener, stopped, reloads));
     let mut signal = std::pin::pin!(told_to_stop(ends_with_its_terminal()));
-    let failed = |source| CliError::Node {
-        node: name.to_string(),
-        source,
-    };
+    let failed = |source| CliError::Node { node: name.to_string(), source };
     tokio::select! {
         result = &mut node => return result.map_err(failed),
         signal = &mut signal => signal?,
@@ -313,10 +297,8 @@ async fn reload_on_hangup(told: NodeConfigArgs, changed: watch::Sender<Config>) 
 
 /// Logs which of the changed settings only count after a restart, or never.
 fn tell_of_reload(changed: &[String]) {
-    let (fixed, later): (Vec<&str>, Vec<&str>) = changed
-        .iter()
-        .map(String::as_str)
-        .partition(|key| config::FIXED_AT_BIRTH.contains(key));
+    let (fixed, later): (Vec<&str>, Vec<&str>) =
+        changed.iter().map(String::as_str).partition(|key| config::FIXED_AT_BIRTH.contains(key));
     match later.is_empty() {
         true => tracing::info!("the config was read again"),
         false => tracing::warn!(

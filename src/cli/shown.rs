@@ -57,16 +57,10 @@ mod tests {
     fn values_keep_their_digits() {
         for (json, expected) in [
             (r#"{"value":{"n":1e400}}"#, r#"{"n":1e400}"#),
-            (
-                r#"{"value":12345678901234567890123.10}"#,
-                "12345678901234567890123.10",
-            ),
+            (r#"{"value":12345678901234567890123.10}"#, "12345678901234567890123.10"),
             (r#"{"value":"text"}"#, "text"),
             (r#"{"value_base64":"AP8="}"#, "0x00ff"),
-            (
-                r#"{"conflict":[{"value":1e999},{"deleted":true}]}"#,
-                "2 siblings: 1e999 | deleted",
-            ),
+            (r#"{"conflict":[{"value":1e999},{"deleted":true}]}"#, "2 siblings: 1e999 | deleted"),
         ] {
             assert_eq!(value(&item(json)), expected, "{json}");
         }

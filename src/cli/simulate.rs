@@ -168,13 +168,8 @@ struct Total {
 /// Runs the command.
 pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
-    if args
-        .minutes
-        .is_some_and(|minutes| !(0.0..1e9).contains(&minutes))
-    {
-        return Err(CliError::Usage(
-            "--minutes is a time, not below zero".to_owned(),
-        ));
+    if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
+        return Err(CliError::Usage("--minutes is a time, not below zero".to_owned()));
     }
     explore::quiet_panics();
     let clock = SystemClock::new();
@@ -210,10 +205,7 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     }
     let never_ran = total.figures.coverage.never_ran();
     if args.expects_every_check(total.seeds) && !never_ran.is_empty() {
-        return Err(CliError::ChecksNeverRan {
-            checks: never_ran.join(", "),
-            seeds: total.seeds,
-        });
+        return Err(CliError::ChecksNeverRan { checks: never_ran.join(", "), seeds: total.seeds });
     }
     Ok(())
 }
@@ -229,11 +221,7 @@ fn explore_all(
     let total = Mutex::new(Total::default());
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let most = usize::try_from(range.end - range.start).unwrap_or(usize::MAX);
-    let threads = args
-        .threads
-        .unwrap_or(cores)
-        .clamp(1, MAX_THREADS)
-        .min(most);
+    let threads = args.threads.unwrap_or(cores).clamp(1, MAX_THREADS).min(most);
     let work = || {
         loop {
             let elapsed_ms = clock.now().monotonic_ms;
@@ -298,19 +286,11 @@ impl Failure {
         let plan = explore::shrink(seed, plan, violation);
         let again = explore::play(seed, plan);
         let what = again.violation.as_ref().unwrap_or(violation).to_string();
-        Failure {
-            seed,
-            plan,
-            what,
-            command: explore::command(seed, &plan),
-        }
+        Failure { seed, plan, what, command: explore::command(seed, &plan) }
     }
 
     fn tell(&self, output: &Output) -> Result<(), CliError> {
-        let plan = SimulationPlan {
-            story: true,
-            ..self.plan
-        };
+        let plan = SimulationPlan { story: true, ..self.plan };
         if output.json {
             return Ok(());
         }
@@ -338,10 +318,7 @@ fn seconds(times_ms: &[u64]) -> String {
         ms as f64 / 1000.0
     };
     let (half, most) = (percentile(50), percentile(99));
-    format!(
-        "{} times, median {half:.2} s, p99 {most:.2} s",
-        times_ms.len()
-    )
+    format!("{} times, median {half:.2} s, p99 {most:.2} s", times_ms.len())
 }
 
 fn report(
@@ -353,11 +330,8 @@ fn report(
     let figures = &total.figures;
     let simulated_hours = figures.simulated_ms as f64 / MS_PER_HOUR;
     let hours_per_hour = figures.simulated_ms as f64 / real_ms as f64;
-    let faults: BTreeMap<&str, u64> = figures
-        .faults
-        .iter()
-        .map(|(kind, count)| (kind.name(), *count))
-        .collect();
+    let faults: BTreeMap<&str, u64> =
+        figures.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
     let (detection, coverage) = (&figures.detection, &figures.coverage);
     if output.json {
         let failed: Vec<Value> = failures
@@ -396,10 +370,8 @@ fn report(
         "{} operations: {} writes acknowledged, {} refused; {} answers of strict tables",
         figures.operations, figures.acknowledged, figures.unavailable, figures.strict_answers
     ))?;
-    let counts: Vec<String> = faults
-        .iter()
-        .map(|(name, count)| format!("{name} {count}"))
-        .collect();
+    let counts: Vec<String> =
+        faults.iter().map(|(name, count)| format!("{name} {count}")).collect();
     output.line(&format!("faults: {}", counts.join(", ")))?;
     let checks = format_counts(coverage.checks());
     output.line(&format!("seeds in which each check ran: {checks}"))?;

@@ -114,13 +114,11 @@ fn flag(setting: &SettingInfo) -> Arg {
         .value_name(setting.name.to_uppercase());
     let text = StringValueParser::new();
     match setting.kind {
-        Kind::Number { .. } => flag
-            .value_name("COUNT")
-            .value_parser(value_parser!(u32).map(Value::from)),
+        Kind::Number { .. } => {
+            flag.value_name("COUNT").value_parser(value_parser!(u32).map(Value::from))
+        }
         Kind::Copies => flag.value_parser(text.map(number_or_text)),
-        Kind::Bytes { .. } => flag
-            .value_name("SIZE")
-            .value_parser(text.map(number_or_text)),
+        Kind::Bytes { .. } => flag.value_name("SIZE").value_parser(text.map(number_or_text)),
         Kind::Flag => flag
             .value_name("BOOL")
             .num_args(0..=1)
@@ -129,18 +127,14 @@ fn flag(setting: &SettingInfo) -> Arg {
         Kind::Word(words) => flag.value_parser(PossibleValuesParser::new(words).map(Value::from)),
         Kind::Span(..) => flag.value_name("SPAN").value_parser(text.map(Value::from)),
         Kind::Text => flag.value_name("NAME").value_parser(text.map(Value::from)),
-        Kind::Limits => flag
-            .value_name("NAME=RATE,…")
-            .value_parser(text.map(Value::from)),
+        Kind::Limits => flag.value_name("NAME=RATE,…").value_parser(text.map(Value::from)),
         Kind::Indexes => flag
             .value_name("NAME=/FIELD[+/FIELD],…")
             .value_parser(text.try_map(|text| indexes(&text))),
-        Kind::Schema => flag
-            .hide(true)
-            .value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text))),
-        Kind::Digest => flag
-            .value_name("DIGEST")
-            .value_parser(text.map(Value::from)),
+        Kind::Schema => {
+            flag.hide(true).value_parser(text.try_map(|text| serde_json::from_str::<Value>(&text)))
+        }
+        Kind::Digest => flag.value_name("DIGEST").value_parser(text.map(Value::from)),
     }
 }
 
@@ -172,8 +166,7 @@ fn indexes(text: &str) -> Result<Value, String> {
 
 /// A number if the text is one; otherwise the text, which the node checks.
 fn number_or_text(text: String) -> Value {
-    text.parse::<u64>()
-        .map_or_else(|_| Value::from(text), Value::from)
+    text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
 
 pub async fn run(common: &Common, command: TableCommand) -> Result<(), CliError> {
@@ -218,26 +211,10 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
     if tables.is_empty() {
         return output.note("there are no tables; `kinfold table set NAME` makes one");
     }
-    let mut shown = vec![
-        "name",
-        "n",
-        "r",
-        "w",
-        "reconciler",
-        "quorum",
-        "sort_keys",
-        consistency::NAME,
-    ];
-    let mut header = vec![
-        "table",
-        "n",
-        "r",
-        "w",
-        "reconciler",
-        "quorum",
-        "sort keys",
-        "consistency",
-    ];
+    let mut shown =
+        vec!["name", "n", "r", "w", "reconciler", "quorum", "sort_keys", consistency::NAME];
+    let mut header =
+        vec!["table", "n", "r", "w", "reconciler", "quorum", "sort keys", "consistency"];
     // Few tables have these, and whoever looks for writes that are refused needs them.
     for (key, title) in [("restoring", "closed for"), ("moved_to", "moved to")] {
         if tables.iter().any(|table| !table[key].is_null()) {
@@ -245,10 +222,8 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
             header.push(title);
         }
     }
-    let rows = tables
-        .iter()
-        .map(|table| shown.iter().map(|key| of_table(table, key)).collect())
-        .collect();
+    let rows =
+        tables.iter().map(|table| shown.iter().map(|key| of_table(table, key)).collect()).collect();
     output.table(&header, rows)
 }
 
@@ -361,12 +336,7 @@ mod tests {
             json!({"r": "quorum", "w": 3, "sort_keys": true})
         );
         assert_eq!(
-            Value::Object(changes(&[
-                "--reconciler",
-                "or-set",
-                "--max-value-bytes",
-                "2MiB"
-            ])),
+            Value::Object(changes(&["--reconciler", "or-set", "--max-value-bytes", "2MiB"])),
             json!({"reconciler": "or-set", "reconciler_digest": null, "max_value_bytes": "2MiB"})
         );
         let pinned = ["--reconciler", "or-set", "--reconciler-digest", "sha256:0"];
@@ -380,10 +350,7 @@ mod tests {
             let arguments = ["set", "carts", "--file", "carts.json", flag, value];
             let refused = Wrapper::try_parse_from(arguments).map(|_| ());
             let refused = refused.expect_err("both").to_string();
-            assert!(
-                refused.contains(&format!("cannot be used with '{flag} ")),
-                "{refused}"
-            );
+            assert!(refused.contains(&format!("cannot be used with '{flag} ")), "{refused}");
         }
     }
 

@@ -49,9 +49,7 @@ fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, 
 
 /// Runs a command line; an error is its exit code and line.
 fn outcome(url: &str, words: &[&str]) -> Result<(), (u8, String)> {
-    let words = ["kinfold", "--endpoint", url]
-        .into_iter()
-        .chain(words.iter().copied());
+    let words = ["kinfold", "--endpoint", url].into_iter().chain(words.iter().copied());
     let cli = Cli::try_parse_from(words).map_err(|error| {
         let code = u8::try_from(error.exit_code()).unwrap();
         let line = usage_line(&error);
@@ -127,12 +125,7 @@ fn failures_have_their_exit_codes_and_say_what_to_do() {
             1,
             "mine is not lawful: idempotent does not hold; mend it, or admit it with --accept-unlawful",
         ),
-        (
-            "502 Bad Gateway\n\n<html>",
-            &["cluster", "status"],
-            1,
-            "Bad Gateway (HTTP 502)",
-        ),
+        ("502 Bad Gateway\n\n<html>", &["cluster", "status"], 1, "Bad Gateway (HTTP 502)"),
     ] {
         let (url, handle) = server(Vec::leak(vec![answer]));
         let (got, line) = outcome(&url, words).unwrap_err();
@@ -187,27 +180,9 @@ fn items_are_asked_for_as_their_words_say() {
     let context = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(context.path(), "old\n").unwrap();
     let file = context.path().to_str().unwrap();
-    outcome(
-        &url,
-        &[
-            "put",
-            "t",
-            "a/b",
-            "s",
-            "val",
-            "--w",
-            "all",
-            "--context-file",
-            file,
-        ],
-    )
-    .unwrap();
+    outcome(&url, &["put", "t", "a/b", "s", "val", "--w", "all", "--context-file", file]).unwrap();
     assert_eq!(std::fs::read_to_string(file).unwrap(), "abc\n");
-    outcome(
-        &url,
-        &["get", "t", "é", "--json", "--r", "1", "--quorum", "strict"],
-    )
-    .unwrap();
+    outcome(&url, &["get", "t", "é", "--json", "--r", "1", "--quorum", "strict"]).unwrap();
     outcome(&url, &["delete", "t", "k", "s", "--timeout-ms", "10"]).unwrap();
     outcome(&url, &["op", "t", "k", "{\"add\":1}"]).unwrap();
     let asked = handle.join().unwrap();
@@ -239,10 +214,8 @@ fn a_change_of_a_table_names_what_the_flags_name() {
 
 #[test]
 fn a_table_that_is_not_there_is_made() {
-    let (url, handle) = server(&[
-        "404 Not Found\n\n{\"code\":\"no_such_table\"}",
-        "201 Created\n\n{}",
-    ]);
+    let (url, handle) =
+        server(&["404 Not Found\n\n{\"code\":\"no_such_table\"}", "201 Created\n\n{}"]);
     outcome(&url, &["table", "set", "t", "--reconciler", "lww"]).unwrap();
     let asked = handle.join().unwrap();
     assert_eq!(asked[1].0, "PUT /v1/tables/t HTTP/1.1");
@@ -268,10 +241,8 @@ fn a_node_of_the_first_release_is_sent_whole_definitions() {
 fn modules_are_checked_without_a_server() {
     let check = |file: &str, more: &[&str]| {
         let file = format!("{}/reconcilers/prebuilt/{file}", env!("CARGO_MANIFEST_DIR"));
-        let words: Vec<&str> = ["reconciler", "check", &file]
-            .into_iter()
-            .chain(more.iter().copied())
-            .collect();
+        let words: Vec<&str> =
+            ["reconciler", "check", &file].into_iter().chain(more.iter().copied()).collect();
         outcome("http://127.0.0.1:1", &words)
     };
     check("or-cart.wasm", &["--cases", "20", "--seed", "1"]).unwrap();

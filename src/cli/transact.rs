@@ -32,10 +32,7 @@ pub struct TransactArgs {
 pub async fn run(common: &Common, args: TransactArgs) -> Result<(), CliError> {
     let output = common.output();
     let text = batch::read(&args.file)?;
-    let texts: Vec<&str> = batch::requests(&text)?
-        .iter()
-        .map(|one| one.get())
-        .collect();
+    let texts: Vec<&str> = batch::requests(&text)?.iter().map(|one| one.get()).collect();
     let body = format!("{{\"requests\":[{}]}}", texts.join(","));
     let mut request = Request::post("/v1/transaction", body).content_type("application/json")?;
     if let Some(timeout_ms) = args.timeout_ms {

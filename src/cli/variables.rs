@@ -15,9 +15,7 @@ const PREFIX: &str = "KINFOLD_";
 /// The variables that some command reads.
 fn known() -> BTreeSet<String> {
     fn collect(command: &Command, known: &mut BTreeSet<String>) {
-        let variables = command
-            .get_arguments()
-            .filter_map(|argument| argument.get_env());
+        let variables = command.get_arguments().filter_map(|argument| argument.get_env());
         known.extend(variables.map(|name| name.to_string_lossy().into_owned()));
         for command in command.get_subcommands() {
             collect(command, known);
@@ -49,10 +47,7 @@ fn warnings_of(variables: impl Iterator<Item = (String, String)>) -> Vec<String>
     let names: Vec<&str> = known.iter().map(String::as_str).collect();
     let unknown = ours.filter(|name| !known.contains(name));
     let warning = |name| {
-        format!(
-            "the variable {name} is not known and does nothing; there are {}",
-            names.join(", ")
-        )
+        format!("the variable {name} is not known and does nothing; there are {}", names.join(", "))
     };
     unknown.map(warning).collect()
 }
@@ -68,29 +63,19 @@ mod tests {
     use super::*;
 
     fn warned(variables: &[(&str, &str)]) -> Vec<String> {
-        let owned = variables
-            .iter()
-            .map(|(name, value)| (name.to_string(), value.to_string()));
+        let owned = variables.iter().map(|(name, value)| (name.to_string(), value.to_string()));
         warnings_of(owned)
     }
 
     #[test]
     fn misspelt_variables_are_named() {
-        for known in [
-            "KINFOLD_SEEDS",
-            "KINFOLD_ENDPOINT",
-            "KINFOLD_LOG",
-            "KINFOLD_CONFIG",
-        ] {
+        for known in ["KINFOLD_SEEDS", "KINFOLD_ENDPOINT", "KINFOLD_LOG", "KINFOLD_CONFIG"] {
             assert_eq!(warned(&[(known, "x"), ("HOME", "/")]), [""; 0], "{known}");
         }
         for unknown in ["KINFOLD_SEED", "KINFOLD_PORT", "KINFOLD_DATADIR"] {
             let warnings = warned(&[(unknown, "8101"), ("KINFOLD_NAME", "a")]);
             assert_eq!(warnings.len(), 1, "{unknown}");
-            assert!(
-                warnings[0].contains(&format!("variable {unknown} is")),
-                "{warnings:?}"
-            );
+            assert!(warnings[0].contains(&format!("variable {unknown} is")), "{warnings:?}");
             assert!(warnings[0].contains("KINFOLD_SEEDS"), "{warnings:?}");
         }
     }

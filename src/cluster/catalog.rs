@@ -115,12 +115,7 @@ impl<T: Serialize> Register<T> {
     fn rank(&self) -> (u64, bool, u64, [u8; 32]) {
         // The digest covers the oldest format, because all releases must come to the same result.
         let bytes = format::encode(&self.value, format::FIRST).unwrap_or_default();
-        (
-            self.generation,
-            self.value.is_none(),
-            self.version,
-            Digest::of(&bytes).0,
-        )
+        (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
 }
 
@@ -200,9 +195,7 @@ impl Table {
 
     /// Whether clients send operations instead of values.
     pub fn is_data_type(&self) -> bool {
-        self.module
-            .as_ref()
-            .is_some_and(|module| module.kind.takes_operations())
+        self.module.as_ref().is_some_and(|module| module.kind.takes_operations())
     }
 }
 
@@ -212,9 +205,7 @@ fn merge<T: Serialize + Clone + PartialEq>(
 ) -> bool {
     let mut changed = false;
     for (name, register) in theirs {
-        let yields = mine
-            .get(name)
-            .is_none_or(|known| known.rank() < register.rank());
+        let yields = mine.get(name).is_none_or(|known| known.rank() < register.rank());
         if yields {
             mine.insert(name.clone(), register.clone());
             changed = true;
@@ -227,25 +218,10 @@ fn merge<T: Serialize + Clone + PartialEq>(
 fn set<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T) {
     let (generation, version) = match registers.get(name) {
         None => (1, 1),
-        Some(Register {
-            generation,
-            value: None,
-            ..
-        }) => (generation + 1, 1),
-        Some(Register {
-            generation,
-            version,
-            ..
-        }) => (*generation, version + 1),
+        Some(Register { generation, value: None, .. }) => (generation + 1, 1),
+        Some(Register { generation, version, .. }) => (*generation, version + 1),
     };
-    registers.insert(
-        name.into(),
-        Register {
-            generation,
-            version,
-            value: Some(value),
-        },
-    );
+    registers.insert(name.into(), Register { generation, version, value: Some(value) });
 }
 
 /// Ends a life. Returns whether there was one.
@@ -362,16 +338,12 @@ impl Catalog {
 
     /// The tables that exist, by name.
     pub fn tables(&self) -> impl Iterator<Item = (&Arc<str>, &TableDefinition)> {
-        self.tables
-            .iter()
-            .filter_map(|(name, entry)| Some((name, entry.definition()?)))
+        self.tables.iter().filter_map(|(name, entry)| Some((name, entry.definition()?)))
     }
 
     /// The reconcilers that exist, by name.
     pub fn reconcilers(&self) -> impl Iterator<Item = (&Arc<str>, &ReconcilerDefinition)> {
-        self.reconcilers
-            .iter()
-            .filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
+        self.reconcilers.iter().filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
     }
 
     /// Makes or changes a table. Its differences count as the latest change.
@@ -425,9 +397,7 @@ impl Catalog {
         module: ModuleInfo,
         stays: Option<Digest>,
     ) -> bool {
-        let mut modules = self
-            .reconciler(name)
-            .map_or_else(Vec::new, |r| r.modules.clone());
+        let mut modules = self.reconciler(name).map_or_else(Vec::new, |r| r.modules.clone());
         let (added, kind) = (module.digest, module.kind);
         let current = stays.unwrap_or(added);
         let known = modules.iter().position(|known| known.digest == added);
@@ -447,11 +417,7 @@ impl Catalog {
                 None => return false,
             };
         }
-        set(
-            &mut self.reconcilers,
-            name,
-            ReconcilerDefinition { current, modules },
-        );
+        set(&mut self.reconcilers, name, ReconcilerDefinition { current, modules });
         if kind.novelty().is_some() {
             self.raise(SINCE_STRICT_TYPES);
         }
@@ -480,10 +446,7 @@ impl Catalog {
     /// Adds a reconciler that is compiled into the server, as a proposal that yields to every
     /// upload under its name. An uploaded one that was deleted leaves the name free.
     pub fn propose_reconciler(&mut self, name: &str, module: ModuleInfo) {
-        let definition = ReconcilerDefinition {
-            current: module.digest,
-            modules: vec![module],
-        };
+        let definition = ReconcilerDefinition { current: module.digest, modules: vec![module] };
         let known = self.reconcilers.get(name);
         if known.is_some_and(|known| known.value.is_some()) {
             return;
@@ -506,14 +469,7 @@ impl Catalog {
             return false;
         }
         let modules = definition.modules.clone();
-        set(
-            &mut self.reconcilers,
-            name,
-            ReconcilerDefinition {
-                current: digest,
-                modules,
-            },
-        );
+        set(&mut self.reconcilers, name, ReconcilerDefinition { current: digest, modules });
         true
     }
 
@@ -536,9 +492,7 @@ impl Catalog {
             };
             let module = definition.reconciler.as_ref().and_then(|reconciler| {
                 let known = self.reconciler(reconciler)?;
-                known
-                    .module(definition.reconciler_digest.unwrap_or(known.current))
-                    .cloned()
+                known.module(definition.reconciler_digest.unwrap_or(known.current)).cloned()
             });
             let others = definition.reconciler.as_deref().zip(module.as_ref());
             let others = others.map(|(reconciler, module)| self.others(reconciler, module));
@@ -568,9 +522,7 @@ impl Catalog {
         let newest_first = known.modules.iter().rev().map(|module| module.digest);
         let mut others = Vec::new();
         for digest in was_current.chain(newest_first) {
-            let other = known
-                .module(digest)
-                .filter(|other| other.kind == module.kind);
+            let other = known.module(digest).filter(|other| other.kind == module.kind);
             if other.is_some() && digest != module.digest && !others.contains(&digest) {
                 others.push(digest);
             }

@@ -249,8 +249,7 @@ impl Detector {
             })
             .map(|(&node, _)| node)
             .collect();
-        lost.into_iter()
-            .for_each(|node| self.take_down(node, now_ms));
+        lost.into_iter().for_each(|node| self.take_down(node, now_ms));
     }
 
     /// The peers that should get a probe at this time; any answer makes them count as up. The
@@ -267,10 +266,7 @@ impl Detector {
                     *probes_ms = Some((first_ms, now_ms));
                     due.push(node);
                 }
-                Health::Down {
-                    next_probe_ms,
-                    backoff_ms,
-                } if *next_probe_ms <= now_ms => {
+                Health::Down { next_probe_ms, backoff_ms } if *next_probe_ms <= now_ms => {
                     *next_probe_ms = now_ms + *backoff_ms;
                     *backoff_ms = (*backoff_ms * 2).min(PROBE_LONGEST_MS);
                     due.push(node);
@@ -293,10 +289,7 @@ impl Detector {
 
     fn take_down(&mut self, peer: NodeId, now_ms: u64) {
         if let Some(known) = self.peers.get_mut(&peer) {
-            known.state = Health::Down {
-                next_probe_ms: now_ms,
-                backoff_ms: PROBE_SHORTEST_MS,
-            };
+            known.state = Health::Down { next_probe_ms: now_ms, backoff_ms: PROBE_SHORTEST_MS };
             // The gap that follows says nothing about the peer's rhythm.
             known.heartbeat_ms = None;
             self.push(Liveness::WentDown(peer));
@@ -422,10 +415,6 @@ mod tests {
             .filter(|&now_ms| !detector.due_probes(now_ms).is_empty())
             .collect();
         assert_eq!(probes[..5], [1_000, 1_100, 1_300, 1_700, 2_500]);
-        assert!(
-            probes[4..]
-                .windows(2)
-                .all(|pair| pair[1] - pair[0] == PROBE_LONGEST_MS)
-        );
+        assert!(probes[4..].windows(2).all(|pair| pair[1] - pair[0] == PROBE_LONGEST_MS));
     }
 }

@@ -87,9 +87,7 @@ impl Layout {
             nodes: vec![founder.node],
             holders: vec![0; partitions as usize],
         };
-        layout
-            .validate()
-            .expect("partitions and replicas were checked with the configuration");
+        layout.validate().expect("partitions and replicas were checked with the configuration");
         layout
     }
 
@@ -114,40 +112,23 @@ impl Layout {
             return next;
         };
         // The present holders, in the plan's numbering, without nodes that left the cluster.
-        let number = |node| {
-            plan.nodes
-                .binary_search(node)
-                .map_or(repair::NOBODY, |at| at as u16)
-        };
+        let number = |node| plan.nodes.binary_search(node).map_or(repair::NOBODY, |at| at as u16);
         let numbers: Vec<u16> = self.nodes.iter().map(number).collect();
-        let present: Vec<u16> = self
-            .holders
-            .iter()
-            .map(|&holder| numbers[holder as usize])
-            .collect();
+        let present: Vec<u16> =
+            self.holders.iter().map(|&holder| numbers[holder as usize]).collect();
         let holders = repair::place(&plan, &present);
 
         // Nodes that got nothing are not named: there are more of them than replicas, or their
         // weight is tiny.
         let mut used = vec![false; plan.nodes.len()];
-        holders
-            .iter()
-            .for_each(|&holder| used[holder as usize] = true);
+        holders.iter().for_each(|&holder| used[holder as usize] = true);
         let mut numbers = vec![0; plan.nodes.len()];
         next.nodes.clear();
-        for (index, &node) in plan
-            .nodes
-            .iter()
-            .enumerate()
-            .filter(|(index, _)| used[*index])
-        {
+        for (index, &node) in plan.nodes.iter().enumerate().filter(|(index, _)| used[*index]) {
             numbers[index] = next.nodes.len() as u16;
             next.nodes.push(node);
         }
-        next.holders = holders
-            .iter()
-            .map(|&holder| numbers[holder as usize])
-            .collect();
+        next.holders = holders.iter().map(|&holder| numbers[holder as usize]).collect();
         next
     }
 
@@ -179,9 +160,7 @@ impl Layout {
     /// # Panics
     /// If the partition is not below `partitions()`.
     pub fn holders(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + '_ {
-        self.holder_indices(partition)
-            .iter()
-            .map(|&index| self.nodes[index as usize])
+        self.holder_indices(partition).iter().map(|&index| self.nodes[index as usize])
     }
 
     /// Every node that holds something, ascending.
@@ -192,11 +171,9 @@ impl Layout {
     /// The partitions that a node holds, ascending.
     pub fn partitions_of(&self, node: NodeId) -> impl Iterator<Item = Partition> + '_ {
         let index = self.nodes.binary_search(&node).ok();
-        (0..self.partitions)
-            .map(Partition)
-            .filter(move |&partition| {
-                index.is_some_and(|index| self.holder_indices(partition).contains(&(index as u16)))
-            })
+        (0..self.partitions).map(Partition).filter(move |&partition| {
+            index.is_some_and(|index| self.holder_indices(partition).contains(&(index as u16)))
+        })
     }
 
     /// A digest of all of the content, to decide between two proposals of one version: the greater
@@ -208,12 +185,8 @@ impl Layout {
         hash.update(self.partitions.to_be_bytes());
         hash.update(self.replicas.to_be_bytes());
         hash.update((self.nodes.len() as u64).to_be_bytes());
-        self.nodes
-            .iter()
-            .for_each(|node| hash.update(node.0.to_be_bytes()));
-        self.holders
-            .iter()
-            .for_each(|holder| hash.update(holder.to_be_bytes()));
+        self.nodes.iter().for_each(|node| hash.update(node.0.to_be_bytes()));
+        self.holders.iter().for_each(|holder| hash.update(holder.to_be_bytes()));
         let mut bytes = [0; 16];
         bytes.copy_from_slice(&hash.finalize());
         u128::from_be_bytes(bytes)
@@ -289,11 +262,7 @@ fn fair_shares(partitions: u32, replicas: u32, members: &[Candidate]) -> Vec<(No
         return Vec::new();
     };
     let unit = f64::from(1u32 << shares::FRACTION_BITS);
-    plan.nodes
-        .iter()
-        .zip(&plan.share)
-        .map(|(&node, &share)| (node, share as f64 / unit))
-        .collect()
+    plan.nodes.iter().zip(&plan.share).map(|(&node, &share)| (node, share as f64 / unit)).collect()
 }
 
 /// A layout as its bytes claim it to be.
@@ -308,20 +277,8 @@ struct Unchecked {
 
 impl From<Layout> for Unchecked {
     fn from(layout: Layout) -> Unchecked {
-        let Layout {
-            version,
-            partitions,
-            replicas,
-            nodes,
-            holders,
-        } = layout;
-        Unchecked {
-            version,
-            partitions,
-            replicas,
-            nodes,
-            holders,
-        }
+        let Layout { version, partitions, replicas, nodes, holders } = layout;
+        Unchecked { version, partitions, replicas, nodes, holders }
     }
 }
 
@@ -329,20 +286,8 @@ impl TryFrom<Unchecked> for Layout {
     type Error = LayoutError;
 
     fn try_from(unchecked: Unchecked) -> Result<Layout, LayoutError> {
-        let Unchecked {
-            version,
-            partitions,
-            replicas,
-            nodes,
-            holders,
-        } = unchecked;
-        let layout = Layout {
-            version,
-            partitions,
-            replicas,
-            nodes,
-            holders,
-        };
+        let Unchecked { version, partitions, replicas, nodes, holders } = unchecked;
+        let layout = Layout { version, partitions, replicas, nodes, holders };
         layout.validate()?;
         Ok(layout)
     }
@@ -372,11 +317,7 @@ impl fmt::Display for LayoutError {
             LayoutError::Replicas(number) => write!(f, "a layout cannot have {number} replicas"),
             LayoutError::Nodes => write!(f, "the nodes of a layout must ascend and hold something"),
             LayoutError::Holders(partition) => {
-                write!(
-                    f,
-                    "partition {} of the layout has wrong holders",
-                    partition.0
-                )
+                write!(f, "partition {} of the layout has wrong holders", partition.0)
             }
         }
     }

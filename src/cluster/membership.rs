@@ -98,10 +98,7 @@ struct CatalogDigest {
 
 impl CatalogDigest {
     fn of(catalog: &Catalog) -> Self {
-        CatalogDigest {
-            whole: catalog.digest(),
-            parts: catalog.whole_digest(),
-        }
+        CatalogDigest { whole: catalog.digest(), parts: catalog.whole_digest() }
     }
 }
 
@@ -189,18 +186,11 @@ impl Membership {
         let memory = persisted.filter(|_| !foreign);
         let incarnation = memory.as_ref().map_or(1, |memory| memory.incarnation + 1);
         let (cluster, entries, layouts, catalog) = match memory {
-            Some(memory) => (
-                memory.cluster,
-                memory.members,
-                memory.layouts,
-                memory.catalog,
-            ),
+            Some(memory) => (memory.cluster, memory.members, memory.layouts, memory.catalog),
             None => (None, Vec::new(), Vec::new(), Catalog::default()),
         };
-        let mut members: BTreeMap<NodeId, Member> = entries
-            .into_iter()
-            .map(|member| (member.node, member))
-            .collect();
+        let mut members: BTreeMap<NodeId, Member> =
+            entries.into_iter().map(|member| (member.node, member)).collect();
         let before = members.remove(&node);
         let read = before.as_ref().map_or(0, |entry| entry.layout_read);
         let history = History::remembered(layouts, read);
@@ -322,8 +312,7 @@ impl Membership {
             // Nodes that wait for this cluster are told at the next tick.
             self.gossip.hurry();
             self.gossip.greet_seeds();
-            self.out
-                .extend([Gossip::MembersChanged, Gossip::LayoutChanged]);
+            self.out.extend([Gossip::MembersChanged, Gossip::LayoutChanged]);
         }
         self.announce_reading(revision);
         self.settle_layouts();
@@ -336,11 +325,7 @@ impl Membership {
             node: self.identity.node,
             incarnation: self.me().incarnation,
             cluster: self.cluster,
-            members: self
-                .members
-                .values()
-                .map(|m| self.as_remembered(m))
-                .collect(),
+            members: self.members.values().map(|m| self.as_remembered(m)).collect(),
             layouts: self.layouts(),
             catalog: self.catalog.clone(),
         }
@@ -580,12 +565,7 @@ impl Membership {
         if self.revision > self.asked_revision {
             self.asked_revision = self.revision;
             // This comes before all messages, for shells that work in order.
-            out.insert(
-                0,
-                Gossip::Persist {
-                    revision: self.revision,
-                },
-            );
+            out.insert(0, Gossip::Persist { revision: self.revision });
         }
         out
     }

@@ -29,10 +29,7 @@ pub struct AccessConfig {
     pub mode: Option<Mode>,
     /// After how long without a sign of life from the other members keys are refused; none for
     /// never.
-    #[serde(
-        deserialize_with = "duration",
-        serialize_with = "units::as_text_or_none"
-    )]
+    #[serde(deserialize_with = "duration", serialize_with = "units::as_text_or_none")]
     pub stale_after: Option<Duration>,
     /// `log`, or a file that records which client changed tables, reconcilers, keys and members.
     pub audit: Option<PathBuf>,
@@ -101,10 +98,7 @@ impl AccessConfig {
             ),
             _ => Ok(()),
         }?;
-        if self
-            .stale_after
-            .is_some_and(|after| after < MIN_STALE_AFTER)
-        {
+        if self.stale_after.is_some_and(|after| after < MIN_STALE_AFTER) {
             let least = humantime::format_duration(MIN_STALE_AFTER);
             return wrong("stale_after", format!("must be at least {least}"));
         }
@@ -113,10 +107,8 @@ impl AccessConfig {
                 return wrong(key, format!("names at most {MAX_NAMES}"));
             }
         }
-        if let Some((site, error)) = self
-            .origins
-            .iter()
-            .find_map(|site| Some((site, site.parse::<Site>().err()?)))
+        if let Some((site, error)) =
+            self.origins.iter().find_map(|site| Some((site, site.parse::<Site>().err()?)))
         {
             return wrong("origins", format!("{site:?} is no site: {error}"));
         }

@@ -41,10 +41,7 @@ impl<'t> Lines<'t> {
     /// the text has none of these.
     pub fn line_of(&self, path: &[String]) -> Option<usize> {
         (1..=path.len()).rev().find_map(|depth| {
-            let (_, key, _) = self
-                .keys
-                .iter()
-                .find(|(known, ..)| *known == path[..depth])?;
+            let (_, key, _) = self.keys.iter().find(|(known, ..)| *known == path[..depth])?;
             Some(self.line(key.start))
         })
     }

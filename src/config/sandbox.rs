@@ -22,10 +22,7 @@ pub struct SandboxConfig {
     )]
     pub memory_bytes: u64,
     /// How long a call may take by the clock, as a backstop behind the fuel.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub deadline: Duration,
     /// How many threads run calls; 0 is one for each core.
     pub workers: u32,
@@ -57,10 +54,7 @@ impl SandboxConfig {
         at_least("memory", self.memory_bytes, 1 << 16)?;
         at_least("queue", u64::from(self.queue), 1)?;
         if self.deadline < Duration::from_millis(1) {
-            return Err(fault(
-                &["sandbox", "deadline"],
-                "under 1ms, in which no module ends",
-            ));
+            return Err(fault(&["sandbox", "deadline"], "under 1ms, in which no module ends"));
         }
         Ok(())
     }

@@ -30,17 +30,11 @@ pub struct ServingConfig {
     pub scheduling: Scheduling,
     /// How long a node that was told to stop goes on serving, while `/readyz` says that it stops:
     /// load balancers need some time to notice that.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub stop_delay: Duration,
     /// How long a connection without a request stays open, and how long a client may take over the
     /// head of a request: longer than a load balancer keeps its idle connections.
-    #[serde(
-        deserialize_with = "units::duration",
-        serialize_with = "units::as_text"
-    )]
+    #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub idle_timeout: Duration,
 }
 

@@ -103,9 +103,8 @@ impl Config {
     /// keys of all others that differ, which count after a restart.
     pub fn take_over(&mut self, newer: Config) -> Vec<String> {
         let settings = newer.settings().into_iter();
-        let mut wanted: BTreeMap<String, Value> = settings
-            .map(|setting| (setting.key, setting.value))
-            .collect();
+        let mut wanted: BTreeMap<String, Value> =
+            settings.map(|setting| (setting.key, setting.value)).collect();
         self.node.log = newer.node.log;
         self.cluster.exchange_interval = newer.cluster.exchange_interval;
         self.cluster.reap_after = newer.cluster.reap_after;
@@ -129,10 +128,7 @@ mod tests {
     use super::*;
 
     fn parse(text: &str) -> Config {
-        let overrides = NodeSettings {
-            zone: Some("z".to_owned()),
-            ..NodeSettings::default()
-        };
+        let overrides = NodeSettings { zone: Some("z".to_owned()), ..NodeSettings::default() };
         Config::parse(text, "node.toml", overrides).expect("it fits")
     }
 

@@ -108,45 +108,23 @@ fn settings_override_the_file_and_stand_without_one() {
 
 #[test]
 fn a_wrong_setting_is_blamed_on_its_flag_not_on_the_file() {
-    let overrides = NodeSettings {
-        listen: Some("localhost".to_owned()),
-        ..NodeSettings::default()
-    };
-    let message = Config::parse(EXAMPLE, "node.toml", overrides)
-        .unwrap_err()
-        .to_string();
-    assert!(
-        message.starts_with("--listen or KINFOLD_LISTEN: node.listen: "),
-        "{message}"
-    );
+    let overrides =
+        NodeSettings { listen: Some("localhost".to_owned()), ..NodeSettings::default() };
+    let message = Config::parse(EXAMPLE, "node.toml", overrides).unwrap_err().to_string();
+    assert!(message.starts_with("--listen or KINFOLD_LISTEN: node.listen: "), "{message}");
 }
 
 #[test]
 fn unknown_keys_are_errors_with_key_and_line() {
     for (text, line, key) in [
         ("[node]\nname = 'a'\nlissten = 'x'\n", 3, "node.lissten"),
-        (
-            "[node]\nname = 'a'\n\n[claster]\npartitions = 1\n",
-            4,
-            "claster",
-        ),
-        (
-            "node.name = 'a'\n[tables.t]\nn = 3\nq = 3\n",
-            4,
-            "tables.t.q",
-        ),
-        (
-            "node.name = 'a'\ntables.t = { n = 3,\n  q = 3 }\n",
-            3,
-            "tables.t.q",
-        ),
+        ("[node]\nname = 'a'\n\n[claster]\npartitions = 1\n", 4, "claster"),
+        ("node.name = 'a'\n[tables.t]\nn = 3\nq = 3\n", 4, "tables.t.q"),
+        ("node.name = 'a'\ntables.t = { n = 3,\n  q = 3 }\n", 3, "tables.t.q"),
         ("node.name = 'a'\n[sandbox]\nfule = 1\n", 3, "sandbox.fule"),
     ] {
         let message = refusal(text);
-        assert!(
-            message.starts_with(&format!("node.toml line {line}: {key}: ")),
-            "{message}"
-        );
+        assert!(message.starts_with(&format!("node.toml line {line}: {key}: ")), "{message}");
         assert!(message.contains("unknown field"), "{message}");
     }
 }
@@ -160,24 +138,9 @@ fn wrong_values_are_errors_with_key_and_line() {
             "cluster.gossip_interval",
             "not a duration",
         ),
-        (
-            "[cluster]\ngossip_interval = 5",
-            2,
-            "cluster.gossip_interval",
-            "with its unit",
-        ),
-        (
-            "[cluster]\ngossip_interval = '0s'",
-            2,
-            "cluster.gossip_interval",
-            "under 1ms",
-        ),
-        (
-            "[cluster]\n\npartitions = 100",
-            3,
-            "cluster.partitions",
-            "power of two",
-        ),
+        ("[cluster]\ngossip_interval = 5", 2, "cluster.gossip_interval", "with its unit"),
+        ("[cluster]\ngossip_interval = '0s'", 2, "cluster.gossip_interval", "under 1ms"),
+        ("[cluster]\n\npartitions = 100", 3, "cluster.partitions", "power of two"),
         ("[cluster]\npartitions = -1", 2, "cluster.partitions", "-1"),
         (
             "[cluster]\nbackground_percent = 0",
@@ -191,12 +154,7 @@ fn wrong_values_are_errors_with_key_and_line() {
             "cluster.background_percent",
             "from 1 to 100 percent",
         ),
-        (
-            "[cluster]\nreplicas = 0",
-            2,
-            "cluster.replicas",
-            "from 1 to",
-        ),
+        ("[cluster]\nreplicas = 0", 2, "cluster.replicas", "from 1 to"),
         ("[tables.t]\nn = 3\nr = 4", 3, "tables.t.r", "n is 3"),
         ("[tables.t]\nw = 4", 2, "tables.t.w", "n is 3"),
         ("[tables.t]\nr = 'most'", 2, "tables.t.r", "quorum"),
@@ -206,99 +164,24 @@ fn wrong_values_are_errors_with_key_and_line() {
             "tables.t.max_value_bytes",
             "number of bytes",
         ),
-        (
-            "[tables.t]\nquorum = 'loose'",
-            2,
-            "tables.t.quorum",
-            "sloppy",
-        ),
-        (
-            "[tables.t]\nmax_siblings = 0",
-            2,
-            "tables.t.max_siblings",
-            "1..=10000",
-        ),
-        (
-            "[tables.t]\nreconciler_digest = 'abc'",
-            2,
-            "tables.t.reconciler_digest",
-            "64 hex digits",
-        ),
-        (
-            "[tables.'a b']\nn = 3",
-            1,
-            "tables.a b",
-            "no name for a table",
-        ),
-        (
-            "[sandbox]\nmemory = '1KiB'",
-            2,
-            "sandbox.memory",
-            "at least",
-        ),
+        ("[tables.t]\nquorum = 'loose'", 2, "tables.t.quorum", "sloppy"),
+        ("[tables.t]\nmax_siblings = 0", 2, "tables.t.max_siblings", "1..=10000"),
+        ("[tables.t]\nreconciler_digest = 'abc'", 2, "tables.t.reconciler_digest", "64 hex digits"),
+        ("[tables.'a b']\nn = 3", 1, "tables.a b", "no name for a table"),
+        ("[sandbox]\nmemory = '1KiB'", 2, "sandbox.memory", "at least"),
         ("[node]\nname = 'a b'", 2, "node.name", "is no name"),
         ("[node]\nname = ''", 2, "node.name", "is no name"),
         ("[node]\nname = 'a'\nweight = 0", 3, "node.weight", "0.001"),
-        (
-            "[node]\nname = 'a'\nweight = nan",
-            3,
-            "node.weight",
-            "0.001",
-        ),
-        (
-            "[node]\nname = 'a'\nlisten = 'localhost:8101'",
-            3,
-            "node.listen",
-            "IP address",
-        ),
-        (
-            "[node]\nname = 'a'\nlisten = '0.0.0.0:8101'",
-            3,
-            "node.listen",
-            "set advertise",
-        ),
-        (
-            "[node]\nname = 'a'\nadvertise = '0.0.0.0:8101'",
-            3,
-            "node.advertise",
-            "wildcard",
-        ),
-        (
-            "[node]\nname = 'a'\nadvertise = '[::]:8101'",
-            3,
-            "node.advertise",
-            "wildcard",
-        ),
-        (
-            "[node]\nname = 'a'\nadvertise = 'host:0'",
-            3,
-            "node.advertise",
-            "port 0",
-        ),
-        (
-            "[node]\nname = 'a'\nseeds = ['h:1', 'http://h:1']",
-            3,
-            "node.seeds",
-            "host:port",
-        ),
-        (
-            "[node]\nname = 'a'\ndurability = 'maybe'",
-            3,
-            "node.durability",
-            "maybe",
-        ),
-        (
-            "[node]\nname = 'a'\nname = 'b'",
-            3,
-            "name: ",
-            "duplicate key",
-        ),
-        (
-            "[node]\nname = 'a'\n[tables.t]\n[tables.t]",
-            4,
-            "t: ",
-            "duplicate key",
-        ),
+        ("[node]\nname = 'a'\nweight = nan", 3, "node.weight", "0.001"),
+        ("[node]\nname = 'a'\nlisten = 'localhost:8101'", 3, "node.listen", "IP address"),
+        ("[node]\nname = 'a'\nlisten = '0.0.0.0:8101'", 3, "node.listen", "set advertise"),
+        ("[node]\nname = 'a'\nadvertise = '0.0.0.0:8101'", 3, "node.advertise", "wildcard"),
+        ("[node]\nname = 'a'\nadvertise = '[::]:8101'", 3, "node.advertise", "wildcard"),
+        ("[node]\nname = 'a'\nadvertise = 'host:0'", 3, "node.advertise", "port 0"),
+        ("[node]\nname = 'a'\nseeds = ['h:1', 'http://h:1']", 3, "node.seeds", "host:port"),
+        ("[node]\nname = 'a'\ndurability = 'maybe'", 3, "node.durability", "maybe"),
+        ("[node]\nname = 'a'\nname = 'b'", 3, "name: ", "duplicate key"),
+        ("[node]\nname = 'a'\n[tables.t]\n[tables.t]", 4, "t: ", "duplicate key"),
     ] {
         let (text, line) = if text.starts_with("[node]") {
             (text.to_owned(), line)
@@ -306,22 +189,14 @@ fn wrong_values_are_errors_with_key_and_line() {
             (format!("node.name = 'a'\n{text}"), line + 1)
         };
         let message = refusal(&text);
-        assert!(
-            message.starts_with(&format!("node.toml line {line}: {key}")),
-            "{message}"
-        );
+        assert!(message.starts_with(&format!("node.toml line {line}: {key}")), "{message}");
         assert!(message.contains(reason), "{message}");
     }
 }
 
 #[test]
 fn reachable_addresses_pass() {
-    for address in [
-        "10.0.0.7:8101",
-        "[::1]:8101",
-        "node-a.example.com:1",
-        "localhost:8101",
-    ] {
+    for address in ["10.0.0.7:8101", "[::1]:8101", "node-a.example.com:1", "localhost:8101"] {
         assert_eq!(check_reachable(address).as_deref(), Ok(address));
     }
 }
@@ -341,9 +216,7 @@ fn sizes_and_durations_take_units() {
 fn what_other_programs_make_of_a_text_is_pointed_out() {
     let config = parse("node.name = 'a'\nnode.data_dir = '~/kinfold'").unwrap();
     assert!(config.warnings[0].contains("~"), "{:?}", config.warnings);
-    let error = parse("# a node\n[node]\nname = “a”\n")
-        .unwrap_err()
-        .to_string();
+    let error = parse("# a node\n[node]\nname = “a”\n").unwrap_err().to_string();
     assert!(error.contains("curly"), "{error}");
 }
 
@@ -389,11 +262,8 @@ fn a_file_may_have_been_saved_by_any_editor() {
 
 #[test]
 fn a_file_that_cannot_be_read_is_named() {
-    let message = Config::load(
-        Some(Path::new("/nowhere/node.toml")),
-        NodeSettings::default(),
-    )
-    .unwrap_err()
-    .to_string();
+    let message = Config::load(Some(Path::new("/nowhere/node.toml")), NodeSettings::default())
+        .unwrap_err()
+        .to_string();
     assert!(message.contains("/nowhere/node.toml"), "{message}");
 }

@@ -47,12 +47,7 @@ pub fn as_text_or_none<S: Serializer>(
 
 /// Writes a size in the format of config files.
 pub fn as_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
-    let whole = [
-        (1 << 30, "GiB"),
-        (1 << 20, "MiB"),
-        (1 << 10, "KiB"),
-        (1, "B"),
-    ];
+    let whole = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
     let unit = whole.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
     let (unit, name) = unit.unwrap_or(&(1, "B"));
     serializer.collect_str(&format_args!("{}{name}", bytes / unit))
@@ -100,13 +95,9 @@ pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error>
         }
 
         fn visit_str<E: Error>(self, text: &str) -> Result<u64, E> {
-            text.parse::<ByteSize>()
-                .map(|size| size.0)
-                .map_err(|error| {
-                    E::custom(format!(
-                        "{text:?} is not a size, like \"64MiB\" or \"512KiB\": {error}"
-                    ))
-                })
+            text.parse::<ByteSize>().map(|size| size.0).map_err(|error| {
+                E::custom(format!("{text:?} is not a size, like \"64MiB\" or \"512KiB\": {error}"))
+            })
         }
     }
     deserializer.deserialize_any(Size)

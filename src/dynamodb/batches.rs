@@ -34,10 +34,7 @@ fn tables<'j>(request: &Members<'j>, operation: &str) -> Result<Members<'j>> {
 
 /// Whether an item that was refused so may be asked for again.
 fn is_passing(error: &Error) -> bool {
-    matches!(
-        error.kind,
-        Kind::Throttling | Kind::Internal | Kind::Conflict
-    )
+    matches!(error.kind, Kind::Throttling | Kind::Internal | Kind::Conflict)
 }
 
 /// What a batch wants of one table.
@@ -62,12 +59,7 @@ fn read_gets<'j>(request: &Members<'j>, mut bounds: Bounds) -> Result<Vec<Gets<'
             1..=MAX_GETS => {}
             _ => bounds.add_unshown(&place, error::above("length", MAX_GETS)),
         }
-        all.push(Gets {
-            named: named.to_owned(),
-            showing: Showing::of(&request)?,
-            request,
-            keys,
-        });
+        all.push(Gets { named: named.to_owned(), showing: Showing::of(&request)?, request, keys });
     }
     bounds.done()?;
     match all.iter().map(|gets| gets.keys.len()).sum() {
@@ -90,9 +82,7 @@ pub async fn get(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> 
     if has_twice(places.iter()) {
         return Err(error::key_twice());
     }
-    let told = context
-        .node
-        .stricts(places.iter().map(|it| it.ask(Ask::Get)).collect());
+    let told = context.node.stricts(places.iter().map(|it| it.ask(Ask::Get)).collect());
     let mut told = places.iter().zip(told.await);
     let (mut responses, mut unprocessed) = (Reply::default(), Reply::default());
     let (mut bytes, mut failures) = (0, Vec::new());
@@ -101,12 +91,8 @@ pub async fn get(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> 
         for (key, (place, response)) in gets.keys.iter().zip(told.by_ref()) {
             match found(response) {
                 Ok(item) => {
-                    bytes += item
-                        .as_ref()
-                        .map(attributes)
-                        .transpose()?
-                        .as_ref()
-                        .map_or(0, size_of_item);
+                    bytes +=
+                        item.as_ref().map(attributes).transpose()?.as_ref().map_or(0, size_of_item);
                     match bytes {
                         0..=MAX_ANSWER_BYTES => {
                             items.extend(gets.showing.show(
@@ -146,9 +132,7 @@ pub async fn get(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> 
 /// Fails if all of so many items have failed, or one for good.
 fn give_up(failures: Vec<Error>, items: usize) -> Result<()> {
     let is_all = failures.len() == items;
-    let fatal = failures
-        .into_iter()
-        .find(|error| is_all || !is_passing(error));
+    let fatal = failures.into_iter().find(|error| is_all || !is_passing(error));
     fatal.map_or(Ok(()), Err)
 }
 
@@ -163,19 +147,9 @@ fn read_writes<'j>(
         table_name(named, "requestItems")?;
         let requests: Vec<&RawValue> = tables.get(named)?.unwrap_or_default();
         if !(1..=MAX_WRITES).contains(&requests.len()) {
-            let shown = format!(
-                "{{{named}={}}}",
-                shortened(tables.json(named).unwrap_or("[]"))
-            );
-            let (most, least) = (
-                error::above("length", MAX_WRITES),
-                error::below("length", 1),
-            );
-            bounds.add(
-                Some(shown),
-                "requestItems",
-                error::map_value(most.message, least.message),
-            );
+            let shown = format!("{{{named}={}}}", shortened(tables.json(named).unwrap_or("[]")));
+            let (most, least) = (error::above("length", MAX_WRITES), error::below("length", 1));
+            bounds.add(Some(shown), "requestItems", error::map_value(most.message, least.message));
         }
         all.push((named.to_owned(), requests));
     }
@@ -188,17 +162,13 @@ fn read_writes<'j>(
 
 fn wish(table: &str, request: &RawValue) -> Result<Wish> {
     let request = Members::parse(request.get().as_bytes())?;
-    let (verb, request, member) = match (
-        request.object("PutRequest")?,
-        request.object("DeleteRequest")?,
-    ) {
-        (Some(put), None) => (Verb::Put, put, "Item"),
-        (None, Some(delete)) => (Verb::Delete, delete, "Key"),
-        _ => return Err(error::one_action("PutRequest and DeleteRequest")),
-    };
-    let attributes = request
-        .item(member)?
-        .ok_or_else(|| error::required(member))?;
+    let (verb, request, member) =
+        match (request.object("PutRequest")?, request.object("DeleteRequest")?) {
+            (Some(put), None) => (Verb::Put, put, "Item"),
+            (None, Some(delete)) => (Verb::Delete, delete, "Key"),
+            _ => return Err(error::one_action("PutRequest and DeleteRequest")),
+        };
+    let attributes = request.item(member)?.ok_or_else(|| error::required(member))?;
     Wish::plain(&table_name(table, "requestItems")?, verb, attributes)
 }
 
@@ -207,9 +177,7 @@ pub async fn write(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     let mut bill = Bill::of(&mut bounds, request)?;
     let wants_metrics = wants_metrics(&mut bounds, request)?;
     let all = read_writes(request, bounds)?;
-    let wishes = all
-        .iter()
-        .flat_map(|(table, all)| all.iter().map(|it| wish(table, it)));
+    let wishes = all.iter().flat_map(|(table, all)| all.iter().map(|it| wish(table, it)));
     let wishes = wishes.collect::<Result<Vec<Wish>>>()?;
     let writes = wishes.into_iter().map(|wish| context.prepare(wish, &bill));
     let writes = writes.collect::<Result<Vec<_>>>()?;
@@ -217,14 +185,10 @@ pub async fn write(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
         return Err(error::key_twice());
     }
     let invocation = context.invocation();
-    let questions = writes
-        .iter()
-        .map(|it| it.question(context, invocation.as_ref()));
+    let questions = writes.iter().map(|it| it.question(context, invocation.as_ref()));
     let told = context.node.stricts(questions.collect()).await;
     // What may be done is not "unprocessed". The same call again finds out, and does nothing twice.
-    if told.contains(&Response::Refused(Refusal::QuorumUnmet {
-        may_be_done: true,
-    })) {
+    if told.contains(&Response::Refused(Refusal::QuorumUnmet { may_be_done: true })) {
         return Err(error::outcome_unknown());
     }
     let mut told = writes.iter().zip(told);

@@ -77,13 +77,7 @@ impl Known {
 
 /// A question to a group, which the node names.
 pub fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
-    StrictItem {
-        partition,
-        key,
-        ask,
-        attempt: None,
-        timeout_ms: PATIENCE_MS,
-    }
+    StrictItem { partition, key, ask, attempt: None, timeout_ms: PATIENCE_MS }
 }
 
 /// The error for an answer that is not the one that was hoped for.
@@ -150,9 +144,7 @@ impl Context<'_> {
     pub fn invocation(&self) -> Option<Invocation> {
         let id = header(self.call, "amz-sdk-invocation-id")?;
         let target = header(self.call, "x-amz-target").unwrap_or_default();
-        let mut said = header(self.call, "amz-sdk-request")
-            .unwrap_or_default()
-            .split(';');
+        let mut said = header(self.call, "amz-sdk-request").unwrap_or_default().split(';');
         Some(Invocation {
             hash: hash(&[id.as_bytes(), &self.account(), target.as_bytes(), self.body]),
             is_first: said.any(|part| part.trim() == "attempt=1"),

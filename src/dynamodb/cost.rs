@@ -33,24 +33,14 @@ struct Used {
 
 impl Bill {
     pub fn of(bounds: &mut Bounds, request: &Members<'_>) -> Result<Self> {
-        let detail = bounds.word(
-            request,
-            "ReturnConsumedCapacity",
-            &["INDEXES", "TOTAL", "NONE"],
-        )?;
-        Ok(Bill {
-            detail: detail.filter(|detail| *detail != "NONE"),
-            ..Bill::default()
-        })
+        let detail =
+            bounds.word(request, "ReturnConsumedCapacity", &["INDEXES", "TOTAL", "NONE"])?;
+        Ok(Bill { detail: detail.filter(|detail| *detail != "NONE"), ..Bill::default() })
     }
 
     /// The same for a transaction that writes, or that reads.
     pub fn of_transaction(mut self, writes: bool) -> Self {
-        self.transacts = Some(if writes {
-            "WriteCapacityUnits"
-        } else {
-            "ReadCapacityUnits"
-        });
+        self.transacts = Some(if writes { "WriteCapacityUnits" } else { "ReadCapacityUnits" });
         self
     }
 
@@ -84,11 +74,7 @@ impl Bill {
     pub fn write(&mut self, table: &Known, cost: &Cost) {
         self.add(table, None, cost.table.max(1) as f64);
         for (name, units) in &cost.indexes {
-            let index = table
-                .shape()
-                .indexes
-                .iter()
-                .find(|index| index.name == *name);
+            let index = table.shape().indexes.iter().find(|index| index.name == *name);
             self.add(table, index, *units as f64);
         }
     }

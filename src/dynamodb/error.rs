@@ -362,27 +362,15 @@ impl From<Fault> for Error {
             Fault::MissingOperand => missing_operand(),
             Fault::WrongOperand => wrong_operand(),
             Fault::NoSuchPlace => no_such_place(),
-            Fault::IndexKeyType {
-                index,
-                attribute,
-                expected,
-                actual,
-            } => index_key_type(attribute, expected, actual, index),
-            Fault::IndexKeyEmpty {
-                index,
-                attribute,
-                is_binary,
-            } => index_key_empty(
-                if is_binary { "binary" } else { "string" },
-                index,
-                attribute,
-            ),
-            Fault::IndexKeyTooLong {
-                index,
-                attribute,
-                bytes,
-                most,
-            } => index_key_too_long(attribute, bytes, most, index),
+            Fault::IndexKeyType { index, attribute, expected, actual } => {
+                index_key_type(attribute, expected, actual, index)
+            }
+            Fault::IndexKeyEmpty { index, attribute, is_binary } => {
+                index_key_empty(if is_binary { "binary" } else { "string" }, index, attribute)
+            }
+            Fault::IndexKeyTooLong { index, attribute, bytes, most } => {
+                index_key_too_long(attribute, bytes, most, index)
+            }
         }
     }
 }
@@ -396,10 +384,7 @@ impl From<Refusal> for Error {
             Refusal::Busy => conflict(),
             Refusal::TableGone => no_table(),
             Refusal::ChangesGone => trimmed(),
-            Refusal::ValueRefused(why) => Error {
-                kind: Kind::Misfit,
-                ..invalid(why)
-            },
+            Refusal::ValueRefused(why) => Error { kind: Kind::Misfit, ..invalid(why) },
             other => internal(other),
         }
     }
@@ -409,10 +394,9 @@ impl From<Problem> for Error {
     fn from(problem: Problem) -> Self {
         let ((status, code, _), why) = (problem.code().row(), problem.detail());
         match (status.as_u16(), code) {
-            (401, _) => Error {
-                message: format!("{} {why}", unknown_key().message),
-                ..unknown_key()
-            },
+            (401, _) => {
+                Error { message: format!("{} {why}", unknown_key().message), ..unknown_key() }
+            }
             (403, _) => denied(why),
             (413, _) => body_too_large(),
             (429, _) | (_, "overloaded") => throttled(why),

@@ -43,15 +43,9 @@ impl Place {
     /// The place of a whole item.
     pub fn of_item(node: &Node, table: &Known, item: &Attributes) -> Result<Self> {
         let read = |key: &Key, is_sort_key| {
-            let value = item
-                .get(&key.name)
-                .ok_or_else(|| error::key_missing(&key.name))?;
+            let value = item.get(&key.name).ok_or_else(|| error::key_missing(&key.name))?;
             if value.type_name() != key.type_name {
-                return Err(error::key_type(
-                    &key.name,
-                    &key.type_name,
-                    value.type_name(),
-                ));
+                return Err(error::key_type(&key.name, &key.type_name, value.type_name()));
             }
             check_length(key, value, is_sort_key).map(|()| value)
         };

@@ -98,15 +98,9 @@ pub fn table_name(name: &str, place: &str) -> Result<String> {
 /// The name of the table in an ARN. Region and account do not count.
 pub fn table_of_arn(arn: &str) -> Option<&str> {
     // Answers to batches repeat it as it is.
-    let is_plain = |rest: &&str| {
-        rest.bytes()
-            .all(|it| it.is_ascii_graphic() && !b"\"\\".contains(&it))
-    };
-    let resource = arn
-        .strip_prefix("arn:")
-        .filter(is_plain)?
-        .splitn(5, ':')
-        .nth(4)?;
+    let is_plain =
+        |rest: &&str| rest.bytes().all(|it| it.is_ascii_graphic() && !b"\"\\".contains(&it));
+    let resource = arn.strip_prefix("arn:").filter(is_plain)?.splitn(5, ':').nth(4)?;
     resource.strip_prefix("table/")?.split('/').next()
 }
 
@@ -125,14 +119,12 @@ impl Bounds {
         let value = value.map_or("null ".to_owned(), |value| shown(value.to_string()));
         let (first, rest) = place.split_at(1);
         let place = format!("{}{}{rest}", self.within, first.to_ascii_lowercase());
-        self.broken
-            .push(error::breaks(value, place, constraint.message).message);
+        self.broken.push(error::breaks(value, place, constraint.message).message);
     }
 
     /// The same in the form that some operations have, without the value.
     pub fn add_unshown(&mut self, place: &str, constraint: Error) {
-        self.broken
-            .push(error::breaks("", place, constraint.message).message);
+        self.broken.push(error::breaks("", place, constraint.message).message);
     }
 
     pub fn require(&mut self, members: &Members<'_>, name: &str) {

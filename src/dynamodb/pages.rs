@@ -88,12 +88,7 @@ pub struct Page {
 impl Wanted {
     /// All items of a partition key.
     pub fn all(partition: Value) -> Self {
-        Wanted {
-            partition,
-            prefix: None,
-            low: Bound::Unbounded,
-            high: Bound::Unbounded,
-        }
+        Wanted { partition, prefix: None, low: Bound::Unbounded, high: Bound::Unbounded }
     }
 
     /// The first sort key, and the one before which they end. `next` gives what comes right after one.
@@ -123,11 +118,7 @@ impl Source {
         let Some(name) = index else {
             return Ok(Source::of(table));
         };
-        let index = table
-            .shape()
-            .indexes
-            .iter()
-            .find(|index| index.name == name);
+        let index = table.shape().indexes.iter().find(|index| index.name == name);
         let index = index.cloned().zip(derivations::index(&table, name));
         let (index, kept) = index.ok_or_else(|| error::no_index(name))?;
         let index = match node.index_progress(&table, &kept).await {
@@ -149,27 +140,19 @@ impl Source {
 
     /// The keys by which it is ordered.
     pub fn keys(&self) -> &Keys {
-        self.index()
-            .map_or(&self.table.shape().keys, |index| &index.keys)
+        self.index().map_or(&self.table.shape().keys, |index| &index.keys)
     }
 
     /// The attributes that say where an item is in it.
     fn key_of(&self, item: &Attributes) -> Attributes {
-        only(
-            item,
-            self.keys().iter().chain(self.table.shape().keys.iter()),
-        )
+        only(item, self.keys().iter().chain(self.table.shape().keys.iter()))
     }
 
     /// How far round the ring a row lies, in [`STEPS`]. `key` is that of its item.
     fn step_of(&self, row: &ItemKey, key: &ItemKey) -> u64 {
         u64::from(match self.global() {
             Some(_) => kept::home(row, STEPS).0,
-            None => {
-                Position::of(&self.table.name, &key.parts().1)
-                    .partition(STEPS)
-                    .0
-            }
+            None => Position::of(&self.table.name, &key.parts().1).partition(STEPS).0,
         })
     }
 
@@ -204,20 +187,14 @@ impl Source {
                 kept.range(table.id, &lookup)
             }
         };
-        Reading {
-            partitions: partition.0..=partition.0,
-            range,
-            ..self.scan(node, None)
-        }
+        Reading { partitions: partition.0..=partition.0, range, ..self.scan(node, None) }
     }
 
     /// All items, or those of one of several segments. A segment is an arc of the ring, so it holds the same
     /// items whichever nodes come and go.
     pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Reading<'_> {
-        let (count, (nth, total)) = (
-            u64::from(node.partition_count().max(1)),
-            segment.unwrap_or((0, 1)),
-        );
+        let (count, (nth, total)) =
+            (u64::from(node.partition_count().max(1)), segment.unwrap_or((0, 1)));
         let last = ((nth + 1) * count).div_ceil(total) - 1;
         Reading {
             source: self,
@@ -243,13 +220,10 @@ impl Reading<'_> {
         let place = Place::of_item(node, &source.table, key).ok();
         let mut keys = source.keys().iter().zip([false, true]);
         let fits = keys.all(|(it, sorts)| {
-            it.of(key)
-                .is_some_and(|value| check_length(it, value, sorts).is_ok())
+            it.of(key).is_some_and(|value| check_length(it, value, sorts).is_ok())
         });
         let bad = || error::bad_start(error::key_mismatch().message);
-        let place = place
-            .filter(|_| fits && source.key_of(key) == *key)
-            .ok_or_else(bad)?;
+        let place = place.filter(|_| fits && source.key_of(key) == *key).ok_or_else(bad)?;
         let row = match &source.index {
             None => place.key.clone(),
             Some((_, kept)) => {
@@ -266,10 +240,7 @@ impl Reading<'_> {
         };
         let step = source.step_of(&row, &place.key);
         let partition = (step * u64::from(node.partition_count()) / u64::from(STEPS)) as u32;
-        match (
-            self.range.contains(&row),
-            self.partitions.contains(&partition),
-        ) {
+        match (self.range.contains(&row), self.partitions.contains(&partition)) {
             (false, _) => return Err(error::start_outside()),
             (true, false) => return Err(error::start_in_other_segment()),
             (true, true) => {}
@@ -318,14 +289,9 @@ impl Reading<'_> {
     /// The question for the rest of a partition, which is one of several that are asked together.
     fn list(&self, partition: u32, left: usize, together: u32) -> Ask {
         let together = together.min(self.partitions.end() - self.partitions.start() + 1);
-        let after = self
-            .after
-            .iter()
-            .filter(|_| partition == *self.partitions.start());
+        let after = self.after.iter().filter(|_| partition == *self.partitions.start());
         Ask::List(Listing {
-            range: after.fold(self.range.clone(), |range, key| {
-                range.beyond(key, self.reverse)
-            }),
+            range: after.fold(self.range.clone(), |range, key| range.beyond(key, self.reverse)),
             reverse: self.reverse,
             limit: left.min(1 << 16) as u32,
             max_bytes: ROUND_BYTES / together,
@@ -369,27 +335,19 @@ impl Reading<'_> {
         let Some((_, kept)) = &self.source.index else {
             return Ok(rows.iter().cloned().map(Some).collect());
         };
-        let entries: Vec<Option<Entry>> = rows
-            .iter()
-            .map(|(_, row)| Entry::read(&row.value))
-            .collect();
-        let gets = entries
-            .iter()
-            .flatten()
-            .filter(|entry| entry.item.is_none())
-            .map(|entry| {
-                let partition = node.partition(&self.source.table.name, &entry.key.parts().1);
-                question(partition, entry.key.clone(), Ask::Get)
-            });
+        let entries: Vec<Option<Entry>> =
+            rows.iter().map(|(_, row)| Entry::read(&row.value)).collect();
+        let gets = entries.iter().flatten().filter(|entry| entry.item.is_none()).map(|entry| {
+            let partition = node.partition(&self.source.table.name, &entry.key.parts().1);
+            question(partition, entry.key.clone(), Ask::Get)
+        });
         let mut got = node.stricts(gets.collect()).await.into_iter().map(found);
         let item_of = |((row, _), entry): (&(ItemKey, Item), Option<Entry>)| {
             let Some(Entry { key, item }) = entry else {
                 return Ok(None);
             };
-            let is_its = |item: &Item| {
-                kept.key(&key, item)
-                    .is_ok_and(|it| it.as_ref() == Some(row))
-            };
+            let is_its =
+                |item: &Item| kept.key(&key, item).is_ok_and(|it| it.as_ref() == Some(row));
             let item = match item {
                 None => got.next().transpose()?.flatten().filter(is_its),
                 copy => copy,

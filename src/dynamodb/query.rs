@@ -21,12 +21,8 @@ use crate::pages::{Page, Reading, Source, Wanted};
 use crate::reads::Showing;
 use crate::reply::Reply;
 
-const SELECTS: [&str; 4] = [
-    "SPECIFIC_ATTRIBUTES",
-    "COUNT",
-    "ALL_ATTRIBUTES",
-    "ALL_PROJECTED_ATTRIBUTES",
-];
+const SELECTS: [&str; 4] =
+    ["SPECIFIC_ATTRIBUTES", "COUNT", "ALL_ATTRIBUTES", "ALL_PROJECTED_ATTRIBUTES"];
 /// The most segments of a scan.
 const MAX_SEGMENTS: i64 = 1_000_000;
 
@@ -117,8 +113,7 @@ impl Listing {
         context.admit(table, usage::READ)?;
         let page = reading.page(context.node).await?;
         context.charge(table, usage::of_page(page.items.len(), page.bytes));
-        self.bill
-            .read(table, source.index(), page.bytes, self.showing.is_strong);
+        self.bill.read(table, source.index(), page.bytes, self.showing.is_strong);
         Ok(page)
     }
 
@@ -149,19 +144,9 @@ pub fn key_part(part: &Condition) -> Result<(&str, Wanted)> {
             (path, *comparison, value, None)
         }
         Condition::Compare(Value(value), comparison, Path(path)) if *comparison != BeginsWith => {
-            let pairs = [
-                (Less, Greater),
-                (AtMost, AtLeast),
-                (Greater, Less),
-                (AtLeast, AtMost),
-            ];
+            let pairs = [(Less, Greater), (AtMost, AtLeast), (Greater, Less), (AtLeast, AtMost)];
             let turned = pairs.into_iter().find(|(one, _)| one == comparison);
-            (
-                path,
-                turned.map_or(*comparison, |(_, other)| other),
-                value,
-                None,
-            )
+            (path, turned.map_or(*comparison, |(_, other)| other), value, None)
         }
         Condition::Between(Path(path), Value(low), Value(high)) => (path, AtLeast, low, Some(high)),
         Condition::Any(_) => return Err(error::key_operator("OR")),
@@ -214,10 +199,9 @@ pub fn wanted(mut parts: Vec<(&str, Wanted)>, keys: &Keys) -> Result<Wanted> {
     }
     match (&found[..], parts.is_empty()) {
         ([first], true) if is_equality(first) => Ok(Wanted::all(first.partition.clone())),
-        ([first, second], true) if is_equality(first) => Ok(Wanted {
-            partition: first.partition.clone(),
-            ..second.clone()
-        }),
+        ([first, second], true) if is_equality(first) => {
+            Ok(Wanted { partition: first.partition.clone(), ..second.clone() })
+        }
         _ => Err(error::key_condition_unsupported()),
     }
 }
@@ -231,27 +215,14 @@ pub async fn query(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     }
     bounds.done()?;
     listing.limit = limit.map(i64::unsigned_abs);
-    let legacy = [
-        "AttributesToGet",
-        "QueryFilter",
-        "ConditionalOperator",
-        "KeyConditions",
-    ];
-    let modern = [
-        "ProjectionExpression",
-        "FilterExpression",
-        "KeyConditionExpression",
-    ];
+    let legacy = ["AttributesToGet", "QueryFilter", "ConditionalOperator", "KeyConditions"];
+    let modern = ["ProjectionExpression", "FilterExpression", "KeyConditionExpression"];
     let mut expressions = Expressions::of(request, &legacy, &modern)?;
     let condition = expressions.condition("KeyConditionExpression", "KeyConditions")?;
     let condition = condition.ok_or_else(error::no_key_condition)?;
     listing.complete(request, &mut expressions, "QueryFilter")?;
     expressions.done()?;
-    let parts = condition
-        .parts()
-        .into_iter()
-        .map(key_part)
-        .collect::<Result<Vec<_>>>()?;
+    let parts = condition.parts().into_iter().map(key_part).collect::<Result<Vec<_>>>()?;
     if parts.iter().skip(1).any(|(name, _)| *name == parts[0].0)
         || matches!(&parts[..], [_, (one, _), (other, _)] if one == other)
     {
@@ -259,22 +230,13 @@ pub async fn query(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     }
     let source = listing.source(context).await?;
     let wanted = wanted(parts, source.keys())?;
-    let filtered = listing
-        .filter
-        .as_ref()
-        .map(Condition::paths)
-        .unwrap_or_default();
-    if let Some(key) = filtered
-        .iter()
-        .find(|path| source.keys().has(&path.attribute))
-    {
+    let filtered = listing.filter.as_ref().map(Condition::paths).unwrap_or_default();
+    if let Some(key) = filtered.iter().find(|path| source.keys().has(&path.attribute)) {
         return Err(error::key_in_filter(&key.attribute));
     }
     let mut reading = source.query(context.node, &wanted);
     reading.reverse = request.get("ScanIndexForward")? == Some(false);
-    let page = listing
-        .read(context, (&source, Some(&wanted.partition)), reading)
-        .await?;
+    let page = listing.read(context, (&source, Some(&wanted.partition)), reading).await?;
     Ok(listing.reply(&page))
 }
 
@@ -292,16 +254,11 @@ pub async fn scan(context: &Context<'_>, request: &Members<'_>) -> Result<Reply>
         (nth, total) => nth.zip(total),
     };
     let legacy = ["AttributesToGet", "ScanFilter", "ConditionalOperator"];
-    let mut expressions = Expressions::of(
-        request,
-        &legacy,
-        &["ProjectionExpression", "FilterExpression"],
-    )?;
+    let mut expressions =
+        Expressions::of(request, &legacy, &["ProjectionExpression", "FilterExpression"])?;
     listing.complete(request, &mut expressions, "ScanFilter")?;
     expressions.done()?;
     let source = listing.source(context).await?;
-    let page = listing
-        .read(context, (&source, None), source.scan(context.node, segment))
-        .await?;
+    let page = listing.read(context, (&source, None), source.scan(context.node, segment)).await?;
     Ok(listing.reply(&page))
 }

@@ -30,10 +30,7 @@ impl Showing {
             Expressions::of(request, &["AttributesToGet"], &["ProjectionExpression"])?;
         let projection = expressions.projection()?;
         expressions.done()?;
-        Ok(Showing {
-            projection,
-            is_strong: request.get("ConsistentRead")?.unwrap_or(false),
-        })
+        Ok(Showing { projection, is_strong: request.get("ConsistentRead")?.unwrap_or(false) })
     }
 
     /// The JSON of what was found at a place, if anything was. Counts the read.
@@ -45,24 +42,13 @@ impl Showing {
         found: Option<&Item>,
     ) -> Result<Option<String>> {
         let stored = found.map(|item| &item.value[..]);
-        context.charge(
-            &place.table,
-            usage::of_page(1, stored.map_or(0, <[u8]>::len)),
-        );
+        context.charge(&place.table, usage::of_page(1, stored.map_or(0, <[u8]>::len)));
         if self.projection.is_none() && !bill.is_wanted() {
-            let json = stored
-                .map(str::from_utf8)
-                .transpose()
-                .map_err(error::internal)?;
+            let json = stored.map(str::from_utf8).transpose().map_err(error::internal)?;
             return Ok(json.map(str::to_owned));
         }
         let item = found.map(attributes).transpose()?;
-        bill.read(
-            &place.table,
-            None,
-            item.as_ref().map_or(0, size_of_item),
-            self.is_strong,
-        );
+        bill.read(&place.table, None, item.as_ref().map_or(0, size_of_item), self.is_strong);
         Ok(item.map(|item| self.projected(&item)))
     }
 

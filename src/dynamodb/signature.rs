@@ -83,11 +83,7 @@ fn part<'c>(call: &Call<'c>, name: &str) -> Option<Cow<'c, str>> {
 /// The region that the client takes itself to be in.
 pub fn region(call: &Call<'_>) -> String {
     let credential = part(call, "Credential").unwrap_or_default();
-    let is_name = |region: &&str| {
-        region
-            .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || it == b'-')
-    };
+    let is_name = |region: &&str| region.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
     let region = credential.rsplit('/').nth(2).filter(is_name);
     region.unwrap_or(USUAL_REGION).to_owned()
 }
@@ -119,9 +115,7 @@ fn proven(service: &Service, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
     let needed = |name| part(call, name).ok_or_else(|| error::signature_lacks(name));
     let (credential, signature) = (needed("Credential")?, needed("Signature")?);
     let signed = needed("SignedHeaders")?;
-    let time = header(call, "x-amz-date")
-        .map(Cow::from)
-        .or(part(call, "Date"));
+    let time = header(call, "x-amz-date").map(Cow::from).or(part(call, "Date"));
     let time = time.unwrap_or_default();
     let signed_us = point(&time).ok_or_else(|| error::signature_lacks("X-Amz-Date"))?;
     let now_us = service.node.shared_us();
@@ -148,12 +142,8 @@ fn proven(service: &Service, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
     let request = HEXLOWER.encode(&Sha256::digest(canonical(call, &signed, body)));
     let text = [ALGORITHM, "\n", &time, "\n", scope, "\n", &request].concat();
     let (id, expected) = (key.0, key.1.clone().chain_update(text));
-    let given = HEXLOWER_PERMISSIVE
-        .decode(signature.as_bytes())
-        .unwrap_or_default();
-    expected
-        .verify_slice(&given)
-        .map_err(|_| error::wrong_signature())?;
+    let given = HEXLOWER_PERMISSIVE.decode(signature.as_bytes()).unwrap_or_default();
+    expected.verify_slice(&given).map_err(|_| error::wrong_signature())?;
     if is_new && credential.len() <= MAX_KEPT_BYTES {
         service.signing_keys.keep(&catalog, &credential, key);
     }
@@ -202,17 +192,8 @@ fn point(time: &str) -> Option<u64> {
     if time.len() != 16 || !time.is_ascii() {
         return None;
     }
-    let parts = [
-        &time[..4],
-        "-",
-        &time[4..6],
-        "-",
-        &time[6..11],
-        ":",
-        &time[11..13],
-        ":",
-        &time[13..],
-    ];
+    let parts =
+        [&time[..4], "-", &time[4..6], "-", &time[6..11], ":", &time[11..13], ":", &time[13..]];
     let at = humantime::parse_rfc3339(&parts.concat()).ok()?;
     u64::try_from(at.duration_since(UNIX_EPOCH).ok()?.as_micros()).ok()
 }

@@ -82,24 +82,17 @@ impl Context<'_> {
     fn stream(&self, arn: &str) -> Result<(Known, Stream)> {
         let name = table_of_arn(arn).ok_or_else(|| error::bad_arn(arn))?;
         self.may(Action::Read, name)?;
-        let is_meant = |it: &Stream| {
-            arn.strip_suffix(&label(it))
-                .is_some_and(|it| it.ends_with("/stream/"))
-        };
+        let is_meant =
+            |it: &Stream| arn.strip_suffix(&label(it)).is_some_and(|it| it.ends_with("/stream/"));
         let found = |table: Known| Some((table.schema.stream.clone().filter(is_meant)?, table));
-        let (stream, table) = self
-            .find(name)
-            .and_then(found)
-            .ok_or_else(|| error::no_stream(arn))?;
+        let (stream, table) =
+            self.find(name).and_then(found).ok_or_else(|| error::no_stream(arn))?;
         Ok((table, stream))
     }
 
     /// The partition that a shard of a stream is.
     fn shard(&self, stream: &Stream, id: &str) -> Result<u32> {
-        let partition = id
-            .rsplit('-')
-            .next()
-            .and_then(|it| u32::from_str_radix(it, 16).ok());
+        let partition = id.rsplit('-').next().and_then(|it| u32::from_str_radix(it, 16).ok());
         let is_it = |it: &u32| {
             stream.is_on && *it < self.node.partition_count() && shard_id(stream, *it) == id
         };
@@ -113,19 +106,9 @@ impl Context<'_> {
         begin: Begin,
         limit: u32,
     ) -> Result<Followed> {
-        let shelf = derivations::history(table)
-            .ok_or_else(error::trimmed)?
-            .shelf;
-        let following = Following {
-            begin,
-            limit,
-            max_bytes: MAX_BYTES,
-        };
-        match self
-            .node
-            .strict(table.about(partition, Ask::History(shelf, following)))
-            .await
-        {
+        let shelf = derivations::history(table).ok_or_else(error::trimmed)?.shelf;
+        let following = Following { begin, limit, max_bytes: MAX_BYTES };
+        match self.node.strict(table.about(partition, Ask::History(shelf, following))).await {
             Response::Followed(followed) => Ok(followed),
             other => Err(refused(other)),
         }
@@ -134,19 +117,13 @@ impl Context<'_> {
 
 pub async fn list(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let mut bounds = Bounds::default();
-    let limit = bounds
-        .number(request, "Limit", 1..=MAX_LISTED)?
-        .unwrap_or(MAX_LISTED as u64) as usize;
+    let limit =
+        bounds.number(request, "Limit", 1..=MAX_LISTED)?.unwrap_or(MAX_LISTED as u64) as usize;
     bounds.done()?;
-    let wanted = request
-        .has("TableName")
-        .then(|| request.table())
-        .transpose()?;
+    let wanted = request.has("TableName").then(|| request.table()).transpose()?;
     if let Some(name) = &wanted {
         context.may(Action::Read, name)?;
-        context
-            .find(name)
-            .ok_or_else(|| error::no_table_called(name))?;
+        context.find(name).ok_or_else(|| error::no_table_called(name))?;
     }
     let start = request.text("ExclusiveStartStreamArn")?.unwrap_or_default();
     let tables = context.node.tables();
@@ -172,38 +149,22 @@ pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Re
     bounds.done()?;
     let (table, stream) = context.stream(&named)?;
     let start = request.text("ExclusiveStartShardId")?;
-    let first = start
-        .map(|id| context.shard(&stream, &id))
-        .transpose()?
-        .map_or(0, |it| it + 1);
+    let first = start.map(|id| context.shard(&stream, &id)).transpose()?.map_or(0, |it| it + 1);
     // No shard has children, which is all that a filter can ask for.
     let has_shards = stream.is_on && !request.has("ShardFilter");
-    let count = if has_shards {
-        context.node.partition_count()
-    } else {
-        0
-    };
+    let count = if has_shards { context.node.partition_count() } else { 0 };
     let end = limit.map_or(count, |limit| count.min(first + limit as u32));
     let range = json!({"StartingSequenceNumber": sequence_number(Version(0), stream.begun_us)});
     let shard = |it| json!({"ShardId": shard_id(&stream, it), "SequenceNumberRange": range});
     let description = Reply::of("StreamArn", arn(context, &table.name, &stream))
         .with("StreamLabel", label(&stream))
-        .with(
-            "StreamStatus",
-            if stream.is_on { "ENABLED" } else { "DISABLED" },
-        )
+        .with("StreamStatus", if stream.is_on { "ENABLED" } else { "DISABLED" })
         .with("StreamViewType", &stream.view)
-        .with(
-            "CreationRequestDateTime",
-            crate::reply::seconds(stream.begun_us),
-        )
+        .with("CreationRequestDateTime", crate::reply::seconds(stream.begun_us))
         .with("TableName", &table.name)
         .with("KeySchema", key_schema(&table.shape().keys))
         .with("Shards", (first..end).map(shard).collect::<Vec<_>>())
-        .with(
-            "LastEvaluatedShardId",
-            (end < count).then(|| shard_id(&stream, end - 1)),
-        );
+        .with("LastEvaluatedShardId", (end < count).then(|| shard_id(&stream, end - 1)));
     Ok(Reply::default().with_object("StreamDescription", description))
 }
 
@@ -212,34 +173,21 @@ pub async fn iterator(context: &Context<'_>, request: &Members<'_>) -> Result<Re
     let named = bounds.text(request, "StreamArn", 37..=1_024)?;
     let shard = bounds.text(request, "ShardId", 28..=65)?;
     bounds.require(request, "ShardIteratorType");
-    let types = [
-        "AFTER_SEQUENCE_NUMBER",
-        "LATEST",
-        "AT_SEQUENCE_NUMBER",
-        "TRIM_HORIZON",
-    ];
-    let how = bounds
-        .word(request, "ShardIteratorType", &types)?
-        .unwrap_or_default();
+    let types = ["AFTER_SEQUENCE_NUMBER", "LATEST", "AT_SEQUENCE_NUMBER", "TRIM_HORIZON"];
+    let how = bounds.word(request, "ShardIteratorType", &types)?.unwrap_or_default();
     bounds.done()?;
     let (table, stream) = context.stream(&named)?;
     let (partition, made_us) = (context.shard(&stream, &shard)?, context.node.shared_us());
-    let number = request
-        .text("SequenceNumber")?
-        .map(|text| text.parse::<u128>());
+    let number = request.text("SequenceNumber")?.map(|text| text.parse::<u128>());
     let unit = 10u128.pow(SECOND_DIGITS as u32);
     let number = number.map(|it| {
-        it.ok()
-            .and_then(|it| Some((u64::try_from(it / unit).ok()?, (it % unit) as u64)))
+        it.ok().and_then(|it| Some((u64::try_from(it / unit).ok()?, (it % unit) as u64)))
     });
     let kept_ms = table.definition.history.unwrap_or_default();
     let begin = match (how, number) {
-        ("LATEST", None) => Begin::After(
-            context
-                .history(&table, partition, Begin::Now, 1)
-                .await?
-                .reached,
-        ),
+        ("LATEST", None) => {
+            Begin::After(context.history(&table, partition, Begin::Now, 1).await?.reached)
+        }
         ("TRIM_HORIZON", None) => Begin::Start,
         ("LATEST" | "TRIM_HORIZON", _) | (_, None | Some(None)) => {
             return Err(error::bad_sequence_number());
@@ -252,21 +200,14 @@ pub async fn iterator(context: &Context<'_>, request: &Members<'_>) -> Result<Re
             Begin::After(Version(at - u64::from(how == "AT_SEQUENCE_NUMBER")))
         }
     };
-    let iterator = Cursor {
-        stream: named,
-        partition,
-        begin,
-        made_us,
-    };
+    let iterator = Cursor { stream: named, partition, begin, made_us };
     Ok(Reply::of("ShardIterator", iterator.write()))
 }
 
 pub async fn records(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let mut bounds = Bounds::default();
     let text = bounds.text(request, "ShardIterator", 1..=2_048)?;
-    let limit = bounds
-        .number(request, "Limit", 1..=MAX_RECORDS)?
-        .unwrap_or(MAX_RECORDS as u64);
+    let limit = bounds.number(request, "Limit", 1..=MAX_RECORDS)?.unwrap_or(MAX_RECORDS as u64);
     bounds.done()?;
     let iterator = Cursor::read(&text).filter(|it| it.partition < context.node.partition_count());
     let mut iterator = iterator.ok_or_else(error::bad_iterator)?;
@@ -279,20 +220,14 @@ pub async fn records(context: &Context<'_>, request: &Members<'_>) -> Result<Rep
         return Ok(Reply::default().with_list("Records", []));
     }
     context.admit(&table, usage::READ)?;
-    let followed = context
-        .history(&table, iterator.partition, iterator.begin, limit as u32)
-        .await?;
+    let followed =
+        context.history(&table, iterator.partition, iterator.begin, limit as u32).await?;
     let records = followed
         .changes
         .iter()
         .map(|row| record(context, (&table, &stream), iterator.partition, row));
-    let records = records
-        .filter_map(Result::transpose)
-        .collect::<Result<Vec<String>>>()?;
-    context.charge(
-        &table,
-        usage::of_page(records.len(), records.iter().map(String::len).sum()),
-    );
+    let records = records.filter_map(Result::transpose).collect::<Result<Vec<String>>>()?;
+    context.charge(&table, usage::of_page(records.len(), records.iter().map(String::len).sum()));
     (iterator.begin, iterator.made_us) = (Begin::After(followed.reached), now_us);
     Ok(Reply::of("NextShardIterator", iterator.write()).with_list("Records", records))
 }
@@ -333,26 +268,20 @@ fn record(
         .with("SequenceNumber", sequence_number(row.at, row.at_us))
         .with(
             "SizeBytes",
-            [Some(&keys), old, new]
-                .into_iter()
-                .flatten()
-                .map(size_of_item)
-                .sum::<usize>(),
+            [Some(&keys), old, new].into_iter().flatten().map(size_of_item).sum::<usize>(),
         )
         .with("StreamViewType", &stream.view);
     // SDKs read the names with capitals; the guide and the events of Lambda have the others.
     let (by, service) = ("dynamodb.amazonaws.com", "Service");
     let identity = (record.new == Left::Ended)
         .then(|| json!({"Type": service, "PrincipalId": by, "type": service, "principalId": by}));
-    let record = Reply::of(
-        "eventID",
-        format!("{:08x}{partition:08x}{:016x}", table.id.0 as u32, row.at.0),
-    )
-    .with("eventName", name)
-    .with("eventVersion", "1.1")
-    .with("eventSource", "aws:dynamodb")
-    .with("awsRegion", region(context.call))
-    .with_object("dynamodb", change)
-    .with("userIdentity", identity);
+    let record =
+        Reply::of("eventID", format!("{:08x}{partition:08x}{:016x}", table.id.0 as u32, row.at.0))
+            .with("eventName", name)
+            .with("eventVersion", "1.1")
+            .with("eventSource", "aws:dynamodb")
+            .with("awsRegion", region(context.call))
+            .with_object("dynamodb", change)
+            .with("userIdentity", identity);
     Ok(Some(record.json()))
 }

@@ -77,12 +77,7 @@ impl Token {
     /// Whether its transaction has happened.
     async fn is_spent(&self, context: &Context<'_>) -> Result<bool> {
         let Part { partition, key, .. } = self.part(context);
-        match found(
-            context
-                .node
-                .strict(question(partition, key, Ask::Get))
-                .await,
-        )? {
+        match found(context.node.strict(question(partition, key, Ask::Get)).await)? {
             Some(item) if item.value != self.request[..] => Err(error::token_mismatch()),
             item => Ok(item.is_some()),
         }
@@ -138,11 +133,7 @@ async fn transact(
 }
 
 fn part(place: &Place, ask: Ask) -> Part {
-    Part {
-        partition: place.partition,
-        key: place.key.clone(),
-        ask,
-    }
+    Part { partition: place.partition, key: place.key.clone(), ask }
 }
 
 /// Does all of these writes, or none. `reason` may turn the error of an action, by its place, into another one.
@@ -160,9 +151,7 @@ pub async fn write_all(
         return Err(error::item_twice());
     }
     let now_us = context.node.shared_us();
-    let parts = writes
-        .iter()
-        .map(|write| part(&write.place, write.ask(now_us)));
+    let parts = writes.iter().map(|write| part(&write.place, write.ask(now_us)));
     let parts = parts.chain(token.as_ref().map(|token| token.part(context)));
     let (is_done, mut answers) = transact(context, parts.collect(), writes.len()).await?;
     if let (false, Some(token)) = (is_done, token)
@@ -188,11 +177,9 @@ pub async fn write_all(
     match (is_done, outcomes.iter().any(Option::is_some)) {
         (true, _) => Ok(writes),
         (false, true) => Err(canceled(outcomes)),
-        (false, false) => Err(of_token
-            .into_iter()
-            .flatten()
-            .next()
-            .map_or_else(error::no_majority, refused)),
+        (false, false) => {
+            Err(of_token.into_iter().flatten().next().map_or_else(error::no_majority, refused))
+        }
     }
 }
 
@@ -202,19 +189,14 @@ pub async fn read_all(
     gets: &[(String, Attributes, Showing)],
     bill: &mut Bill,
 ) -> Result<Vec<Option<String>>> {
-    let places = all_fit(
-        gets.iter()
-            .map(|(table, key, _)| context.readable(table, key)),
-    )?;
+    let places = all_fit(gets.iter().map(|(table, key, _)| context.readable(table, key)))?;
     if has_twice(places.iter()) {
         return Err(error::item_twice());
     }
     let parts = places.iter().map(|place| part(place, Ask::Get));
     let (is_done, answers) = transact(context, parts.collect(), places.len()).await?;
     if !is_done {
-        return Err(canceled(
-            answers.into_iter().map(|answer| answer.map(refused)),
-        ));
+        return Err(canceled(answers.into_iter().map(|answer| answer.map(refused))));
     }
     let all = gets.iter().zip(&places).zip(answers.into_iter().flatten());
     all.map(|(((.., showing), place), answer)| {
@@ -235,9 +217,7 @@ pub fn actions<'j>(
 
 /// The answer with these items, in their order.
 pub fn responses(items: Vec<Option<String>>, bill: &Bill) -> Reply {
-    let items = items
-        .into_iter()
-        .map(|item| Reply::default().with_json("Item", item).json());
+    let items = items.into_iter().map(|item| Reply::default().with_json("Item", item).json());
     bill.list_in(Reply::default().with_list("Responses", items))
 }
 
@@ -273,14 +253,9 @@ pub async fn get_items(context: &Context<'_>, request: &Members<'_>) -> Result<R
     let (actions, bill) = actions(&mut bounds, request, "TransactItems")?;
     bounds.done()?;
     let get = |action: &Members<'_>| {
-        let get = action
-            .object("Get")?
-            .ok_or_else(|| error::required("Get"))?;
+        let get = action.object("Get")?.ok_or_else(|| error::required("Get"))?;
         let key = get.item("Key")?.ok_or_else(|| error::required("Key"))?;
-        let showing = Showing {
-            is_strong: true,
-            ..Showing::of(&get)?
-        };
+        let showing = Showing { is_strong: true, ..Showing::of(&get)? };
         Ok((get.table()?, key, showing))
     };
     let gets = actions.iter().map(get).collect::<Result<Vec<_>>>()?;

@@ -67,10 +67,7 @@ pub async fn answer(service: &Service, gate: &Gate, call: &mut Call<'_>) -> Resp
     let content_type = match (&call.parts.method, TYPES.into_iter().find(is_given)) {
         (&Method::POST, Some(content_type)) => content_type,
         (&Method::GET | &Method::HEAD, _) => {
-            let text = format!(
-                "healthy: dynamodb.{}.amazonaws.com ",
-                signature::region(call)
-            );
+            let text = format!("healthy: dynamodb.{}.amazonaws.com ", signature::region(call));
             return respond(service, StatusCode::OK, "text/plain", text);
         }
         _ => {
@@ -84,14 +81,10 @@ pub async fn answer(service: &Service, gate: &Gate, call: &mut Call<'_>) -> Resp
     let mut response = match carry_out(service, gate, call, operation).await {
         Ok(reply) => respond(service, StatusCode::OK, content_type, reply.json()),
         Err(error) => {
-            let (kind, why) = (
-                error.kind,
-                error.kind.is_of_access().then(|| error.message.clone()),
-            );
+            let (kind, why) =
+                (error.kind, error.kind.is_of_access().then(|| error.message.clone()));
             let mut response = respond(service, kind.status(), content_type, error.reply().json());
-            response
-                .extensions_mut()
-                .insert(ProblemCode(kind.name(), why));
+            response.extensions_mut().insert(ProblemCode(kind.name(), why));
             response
         }
     };
@@ -128,12 +121,7 @@ async fn carry_out(
         until_ready(node, service.start_ms).await?;
         service.is_started.store(true, Ordering::Relaxed);
     }
-    let context = Context {
-        service,
-        node,
-        call: &call,
-        body: &body,
-    };
+    let context = Context { service, node, call: &call, body: &body };
     (operation.answer)(&context, &members).await
 }
 
@@ -161,14 +149,8 @@ fn respond(
     *response.status_mut() = status;
     response.headers_mut().extend([
         (CONTENT_TYPE, HeaderValue::from_static(content_type)),
-        (
-            const { HeaderName::from_static("x-amzn-requestid") },
-            service.ids.next(),
-        ),
-        (
-            const { HeaderName::from_static("x-amz-crc32") },
-            checksum.into(),
-        ),
+        (const { HeaderName::from_static("x-amzn-requestid") }, service.ids.next()),
+        (const { HeaderName::from_static("x-amz-crc32") }, checksum.into()),
     ]);
     response
 }

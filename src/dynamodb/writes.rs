@@ -108,9 +108,7 @@ impl Wish {
         let legacy = &["AttributeUpdates", "Expected", "ConditionalOperator"][first..];
         let modern = &["UpdateExpression", "ConditionExpression"][first..];
         let mut expressions = Expressions::of(request, legacy, modern)?;
-        let update = (verb == Verb::Update)
-            .then(|| expressions.update())
-            .transpose()?;
+        let update = (verb == Verb::Update).then(|| expressions.update()).transpose()?;
         let condition = expressions.condition("ConditionExpression", "Expected")?;
         expressions.done()?;
         if verb != Verb::Update && !matches!(returns, Returns::Nothing | Returns::AllOld) {
@@ -134,11 +132,7 @@ impl Wish {
 impl Context<'_> {
     /// Holds a write against its table, and against the client's rights and limits.
     pub fn prepare(&self, wish: Wish, bill: &Bill) -> Result<Write> {
-        let needed = if wish.verb == Verb::Check {
-            Right::Read
-        } else {
-            Right::Write
-        };
+        let needed = if wish.verb == Verb::Check { Right::Read } else { Right::Write };
         let table = self.table(&wish.table, needed)?;
         let shape = table.shape();
         let place = match wish.verb {
@@ -170,12 +164,7 @@ impl Context<'_> {
             returns: wish.returns,
             counts: bill.is_wanted(),
         };
-        Ok(Write {
-            place,
-            edit,
-            shows_obstacle: wish.shows_obstacle,
-            collection,
-        })
+        Ok(Write { place, edit, shows_obstacle: wish.shows_obstacle, collection })
     }
 
     /// Carries out one write, and returns the JSON of the attributes that its client wants to see.
@@ -216,10 +205,7 @@ impl Write {
                 is_first: invocation.is_first,
             }
         });
-        StrictItem {
-            attempt,
-            ..self.place.ask(self.ask(now_us))
-        }
+        StrictItem { attempt, ..self.place.ask(self.ask(now_us)) }
     }
 
     /// What the client is told of the leader's answer, see [`Context::write`].
@@ -243,10 +229,7 @@ impl Write {
             }
             (Verdict::NotOperated { why, .. }, _) => {
                 let kind = error::Kind::Misfit;
-                return Err(error::Error {
-                    kind,
-                    ..Fault::read(&why).into()
-                });
+                return Err(error::Error { kind, ..Fault::read(&why).into() });
             }
             (Verdict::Operated { value, .. }, _) | (_, Some(Item { value, .. })) => {
                 Report::read(&value)
@@ -272,10 +255,7 @@ impl Write {
         let item = self.still(context, version).await?;
         let new = item.as_ref().map(attributes).transpose()?;
         let shown = self.edit.shown(None, new.as_ref());
-        Ok(Report {
-            attributes: Some(shown.ok_or_else(error::report_lost)?),
-            ..Report::default()
-        })
+        Ok(Report { attributes: Some(shown.ok_or_else(error::report_lost)?), ..Report::default() })
     }
 
     /// Its `ItemCollectionMetrics`. Collections have no limit here, so their size is not kept track of: the
@@ -291,10 +271,7 @@ impl Write {
 pub fn metrics_of(writes: &[Write]) -> Option<String> {
     let mut tables = std::collections::BTreeMap::<&str, std::collections::BTreeSet<String>>::new();
     for (write, metrics) in writes.iter().filter_map(|it| Some((it, it.metrics()?))) {
-        tables
-            .entry(&write.place.table.name)
-            .or_default()
-            .insert(metrics);
+        tables.entry(&write.place.table.name).or_default().insert(metrics);
     }
     let add = |reply: Reply, (table, all)| reply.with_list(table, all);
     (!tables.is_empty()).then(|| tables.into_iter().fold(Reply::default(), add).json())

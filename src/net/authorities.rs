@@ -61,11 +61,7 @@ impl Authorities {
         let config = config.clone().map_err(io::Error::other)?;
         Ok(Authorities {
             file: None,
-            present: Arc::new(RwLock::new(Present {
-                mark: 0,
-                config,
-                roots: None,
-            })),
+            present: Arc::new(RwLock::new(Present { mark: 0, config, roots: None })),
         })
     }
 
@@ -113,9 +109,7 @@ impl Authorities {
 fn parse(file: &Path, held: Vec<u8>) -> Result<Present, PemError> {
     let mut authorities = RootCertStore::empty();
     for certificate in pem::certificates(file, &held)? {
-        authorities
-            .add(certificate)
-            .map_err(|error| PemError::unfit(file, error))?;
+        authorities.add(certificate).map_err(|error| PemError::unfit(file, error))?;
     }
     Ok(Present {
         mark: pem::mark(&[&held]),

@@ -34,11 +34,7 @@ impl Certificate {
     /// Reads both files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, PemError> {
         Ok(Certificate {
-            present: Arc::new(RwLock::new(parse(
-                certificate,
-                key,
-                hold(certificate, key)?,
-            )?)),
+            present: Arc::new(RwLock::new(parse(certificate, key, hold(certificate, key)?)?)),
             certificate: certificate.to_owned(),
             key: key.to_owned(),
         })
@@ -99,12 +95,7 @@ fn parse(certificate: &Path, key: &Path, held: [Vec<u8>; 2]) -> Result<Present, 
         .with_single_cert(chain.clone(), pem::private_key(key, &held[1])?);
     let mut config = config.map_err(|error| unfit(&error))?;
     config.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(Present {
-        mark: mark(&held),
-        config: Arc::new(config),
-        expires_s,
-        chain: chain.into(),
-    })
+    Ok(Present { mark: mark(&held), config: Arc::new(config), expires_s, chain: chain.into() })
 }
 
 #[cfg(test)]

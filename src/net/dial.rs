@@ -20,10 +20,7 @@ pub struct Target {
 impl Target {
     /// Plain TCP to `host:port`.
     pub fn plain(address: impl Into<String>) -> Self {
-        Target {
-            address: address.into(),
-            certified: None,
-        }
+        Target { address: address.into(), certified: None }
     }
 
     /// TLS to `host:port`. Nothing is sent before the node has shown a certificate for `host` that
@@ -34,10 +31,7 @@ impl Target {
         host: &str,
         authorities: Option<Authorities>,
     ) -> Result<Self, BadHost> {
-        Ok(Target {
-            address: address.into(),
-            certified: Some(Certified::new(host, authorities)?),
-        })
+        Ok(Target { address: address.into(), certified: Some(Certified::new(host, authorities)?) })
     }
 
     /// The address as `host:port`.
@@ -55,9 +49,7 @@ impl Target {
                 Some(certified) => certified.greet(stream).await,
             }
         };
-        timeout(patience, dialling)
-            .await
-            .map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+        timeout(patience, dialling).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
     }
 }
 
@@ -118,9 +110,6 @@ mod tests {
         // The listener takes the connection and never greets.
         let target = Target::tls(&address, "127.0.0.1", None).expect("a host");
         let error = target.dial(Duration::from_millis(20)).await;
-        assert_eq!(
-            error.expect_err("nobody greets").kind(),
-            io::ErrorKind::TimedOut
-        );
+        assert_eq!(error.expect_err("nobody greets").kind(), io::ErrorKind::TimedOut);
     }
 }

@@ -44,10 +44,7 @@ impl Listener {
     /// the connections that came in between.
     pub fn acceptor(&self, certificate: Option<Certificate>) -> io::Result<Acceptor> {
         let socket = self.socket.try_clone()?;
-        Ok(Acceptor {
-            socket: tokio::net::TcpListener::from_std(socket)?,
-            certificate,
-        })
+        Ok(Acceptor { socket: tokio::net::TcpListener::from_std(socket)?, certificate })
     }
 }
 
@@ -67,10 +64,7 @@ impl Acceptor {
             match stream.set_nodelay(true) {
                 Ok(()) => {
                     let certificate = self.certificate.clone();
-                    let arriving = Arriving {
-                        stream,
-                        certificate,
-                    };
+                    let arriving = Arriving { stream, certificate };
                     return Ok((arriving, from));
                 }
                 Err(error) => tracing::debug!(%error, "a connection was gone at once"),

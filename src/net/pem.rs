@@ -24,19 +24,13 @@ pub enum PemError {
 
 impl PemError {
     pub(crate) fn unfit(path: &Path, reason: impl Display) -> Self {
-        PemError::Unfit {
-            path: path.to_owned(),
-            reason: reason.to_string(),
-        }
+        PemError::Unfit { path: path.to_owned(), reason: reason.to_string() }
     }
 }
 
 /// Reads a PEM file.
 pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
-    let unreadable = |source| PemError::Unreadable {
-        path: path.to_owned(),
-        source,
-    };
+    let unreadable = |source| PemError::Unreadable { path: path.to_owned(), source };
     if std::fs::metadata(path).map_err(unreadable)?.len() > MAX_FILE_BYTES {
         return Err(PemError::unfit(path, "it is too long for certificates"));
     }
@@ -60,10 +54,7 @@ pub fn certificates(path: &Path, held: &[u8]) -> Result<Vec<CertificateDer<'stat
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(held).collect();
     let found = found.map_err(|error| PemError::unfit(path, error))?;
     match found.is_empty() {
-        true => Err(PemError::Lacks {
-            path: path.to_owned(),
-            what: "certificate",
-        }),
+        true => Err(PemError::Lacks { path: path.to_owned(), what: "certificate" }),
         false => Ok(found),
     }
 }
@@ -71,8 +62,5 @@ pub fn certificates(path: &Path, held: &[u8]) -> Result<Vec<CertificateDer<'stat
 /// The private key that a file holds.
 pub fn private_key(path: &Path, held: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     let key = PrivateKeyDer::from_pem_slice(held);
-    key.map_err(|_| PemError::Lacks {
-        path: path.to_owned(),
-        what: "private key",
-    })
+    key.map_err(|_| PemError::Lacks { path: path.to_owned(), what: "private key" })
 }

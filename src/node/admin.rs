@@ -56,10 +56,7 @@ pub enum AdminError {
     #[error("{0}")]
     InvalidModule(String),
     #[error("{text}")]
-    LawViolated {
-        text: String,
-        counterexample: serde_json::Value,
-    },
+    LawViolated { text: String, counterexample: serde_json::Value },
     #[error("no table has this name")]
     NoSuchTable,
     #[error("no reconciler has this name or digest")]
@@ -73,20 +70,12 @@ pub enum AdminError {
     /// A trial on some of the items found harm. `name` is what the operator repeats to confirm the
     /// change.
     #[error("{found}; nothing was changed. Add ?confirm={name} if this is what you want")]
-    WouldHarm {
-        found: String,
-        name: String,
-        trials: Arc<[Report]>,
-    },
+    WouldHarm { found: String, name: String, trials: Arc<[Report]> },
     /// Another reason of the catalog.
     #[error(transparent)]
     Change(ChangeRefused),
     #[error("{}", PublishRefused::Unmet { needed: *needed, got: *got, may_be_taken: *may_be_taken })]
-    Unmet {
-        needed: u32,
-        got: u32,
-        may_be_taken: bool,
-    },
+    Unmet { needed: u32, got: u32, may_be_taken: bool },
     #[error(transparent)]
     Name(NameRefused),
     #[error("{0}")]
@@ -122,15 +111,9 @@ impl From<PublishRefused> for AdminError {
     fn from(refused: PublishRefused) -> Self {
         match refused {
             PublishRefused::Change(refused) => refused.into(),
-            PublishRefused::Unmet {
-                needed,
-                got,
-                may_be_taken,
-            } => AdminError::Unmet {
-                needed,
-                got,
-                may_be_taken,
-            },
+            PublishRefused::Unmet { needed, got, may_be_taken } => {
+                AdminError::Unmet { needed, got, may_be_taken }
+            }
             PublishRefused::Overloaded => AdminError::Refused(Refusal::Overloaded),
             PublishRefused::NotReady(why) => AdminError::Refused(Refusal::NotReady(why)),
         }
@@ -141,13 +124,9 @@ impl From<ModuleError> for AdminError {
     fn from(error: ModuleError) -> Self {
         match error {
             ModuleError::Invalid(text) => AdminError::InvalidModule(text),
-            ModuleError::Unlawful {
-                text,
-                counterexample,
-            } => AdminError::LawViolated {
-                text,
-                counterexample,
-            },
+            ModuleError::Unlawful { text, counterexample } => {
+                AdminError::LawViolated { text, counterexample }
+            }
             ModuleError::Storage(text) => {
                 AdminError::Refused(Refusal::Storage(StoreError::Io(text)))
             }
@@ -180,8 +159,7 @@ impl Node {
         &self,
         change: impl FnOnce(&mut Catalog) -> T,
     ) -> Result<T, AdminError> {
-        self.decide(|machine, now| machine.change_catalog(now, change))
-            .await
+        self.decide(|machine, now| machine.change_catalog(now, change)).await
     }
 
     /// Has the machine make a decision that gossip carries, carries out the effects, and waits
@@ -197,10 +175,7 @@ impl Node {
             (result, effects, machine.record())
         };
         self.perform(effects);
-        let request = StoreRequest::PutMeta {
-            name: MEMBERSHIP_RECORD,
-            bytes: record.into(),
-        };
+        let request = StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes: record.into() };
         self.ask_store(request).await?;
         Ok(result)
     }
@@ -217,20 +192,14 @@ impl Node {
         timeout_ms: u64,
     ) -> Result<Applied, AdminError> {
         let noting = match &change {
-            CatalogChange::SetTable {
-                name, definition, ..
-            } => Some(name.clone())
+            CatalogChange::SetTable { name, definition, .. } => Some(name.clone())
                 .filter(|_| definition.is_strict() && definition.changes.is_some()),
             _ => None,
         };
         let request = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
         let (operator, outcome) = oneshot::channel();
         lock(&self.publishing).insert(request, operator);
-        self.step(Input::Publish {
-            request,
-            change,
-            timeout_ms,
-        });
+        self.step(Input::Publish { request, change, timeout_ms });
         let outcome = outcome.await;
         if let Some(table) = noting {
             self.begin_notes_of(&table, timeout_ms).await;
@@ -256,8 +225,7 @@ impl Node {
 
     /// A node outside a cluster has no catalog worth changing.
     pub(super) fn ready_to_change(&self) -> Result<(), AdminError> {
-        self.readiness()
-            .map_err(|why| AdminError::Refused(Refusal::NotReady(why)))
+        self.readiness().map_err(|why| AdminError::Refused(Refusal::NotReady(why)))
     }
 
     /// Checks a module and makes it the current one of this name. The check takes
@@ -293,23 +261,14 @@ impl Node {
         };
         let added = module.clone();
         let change = match terms.aside {
-            false => CatalogChange::SetReconciler {
-                name: name.into(),
-                module: added,
-            },
-            true => CatalogChange::AddModule {
-                name: name.into(),
-                module: added,
-            },
+            false => CatalogChange::SetReconciler { name: name.into(), module: added },
+            true => CatalogChange::AddModule { name: name.into(), module: added },
         };
         if !terms.confirmed {
             self.try_change(&change, name).await?;
         }
         let applied = self.spread(change, timeout_ms).await?;
-        Ok(Upload {
-            module,
-            created: applied.changed,
-        })
+        Ok(Upload { module, created: applied.changed })
     }
 
     /// Judges a module, and keeps it here.
@@ -355,9 +314,7 @@ impl Node {
     pub async fn leave(&self) -> Result<(), AdminError> {
         let _turn = self.changing.lock().await;
         self.ready_to_change()?;
-        self.decide(Machine::leave)
-            .await?
-            .map_err(AdminError::Leave)?;
+        self.decide(Machine::leave).await?.map_err(AdminError::Leave)?;
         tracing::info!(node = %self.name(), "leaving the cluster");
         Ok(())
     }
@@ -374,9 +331,7 @@ impl Node {
                 .map(|known| (known.node, known.name.to_string()))
         };
         let (node, name) = found.ok_or(AdminError::Remove(RemoveRefused::Unknown))?;
-        self.decide(|machine, now| machine.remove(now, node))
-            .await?
-            .map_err(AdminError::Remove)?;
+        self.decide(|machine, now| machine.remove(now, node)).await?.map_err(AdminError::Remove)?;
         tracing::info!(node = %self.name(), member = %name, "removed a member");
         Ok(name)
     }

@@ -21,9 +21,7 @@ const MAX_LINES: usize = 16;
 /// What a change asks for, compared with what the catalog has.
 pub fn tell_request(catalog: &Catalog, change: &CatalogChange) -> String {
     match change {
-        CatalogChange::SetTable {
-            name, definition, ..
-        } => {
+        CatalogChange::SetTable { name, definition, .. } => {
             let present = catalog.table(name);
             format!("table {name}: {}", table_change(present, Some(definition)))
         }
@@ -32,10 +30,7 @@ pub fn tell_request(catalog: &Catalog, change: &CatalogChange) -> String {
             format!("reconciler {name}: uploaded {}", module.digest)
         }
         CatalogChange::AddModule { name, module } => {
-            format!(
-                "reconciler {name}: added {}, beside the current one",
-                module.digest
-            )
+            format!("reconciler {name}: added {}, beside the current one", module.digest)
         }
         CatalogChange::RollBack { name, digest } => {
             let to = digest.map_or_else(|| "the version before".to_owned(), |to| to.to_string());
@@ -135,10 +130,7 @@ fn catalog_changes(before: &Catalog, after: &Catalog) -> Vec<String> {
 
 fn log(changes: Vec<String>) {
     if changes.len() > MAX_LINES {
-        tracing::info!(
-            changes = changes.len(),
-            "many things changed in the cluster"
-        );
+        tracing::info!(changes = changes.len(), "many things changed in the cluster");
         return;
     }
     for change in changes {
@@ -166,16 +158,12 @@ pub fn members(machine: &Machine) -> Members {
             member.zone
         )
     };
-    members
-        .map(|member| (member.name.clone(), tell(member)))
-        .collect()
+    members.map(|member| (member.name.clone(), tell(member))).collect()
 }
 
 /// Logs what differs between two states of the members.
 pub fn log_members(before: &Members, after: &Members) {
-    let changed = after
-        .iter()
-        .filter(|(name, is)| before.get(*name) != Some(is));
+    let changed = after.iter().filter(|(name, is)| before.get(*name) != Some(is));
     let told = changed.map(|(name, is)| match before.get(name) {
         Some(was) => format!("member {name}: {was} → {is}"),
         None => format!("member {name}: {is}"),
@@ -307,10 +295,7 @@ mod tests {
     }
 
     fn with(reconciler: Option<&str>) -> TableDefinition {
-        TableDefinition {
-            reconciler: reconciler.map(Arc::from),
-            ..TableDefinition::default()
-        }
+        TableDefinition { reconciler: reconciler.map(Arc::from), ..TableDefinition::default() }
     }
 
     #[test]
@@ -327,10 +312,8 @@ mod tests {
         }
         // One version of a reconciler may be a data type and another one not.
         catalog.set_reconciler("lww", module(b"other", ModuleKind::DataType));
-        let pinned = TableDefinition {
-            reconciler_digest: Some(Digest::of(b"lww")),
-            ..with(Some("lww"))
-        };
+        let pinned =
+            TableDefinition { reconciler_digest: Some(Digest::of(b"lww")), ..with(Some("lww")) };
         assert!(makes_unreadable(&catalog, &pinned, &with(Some("lww"))));
         // The kind of a deleted reconciler is unknown.
         assert!(makes_unreadable(&catalog, &with(Some("gone")), &with(None)));
@@ -341,17 +324,12 @@ mod tests {
     #[test]
     fn members_that_go_and_come_are_told_by_name() {
         let reach = |all: &[(&str, bool)]| -> Reach {
-            all.iter()
-                .map(|(name, up)| (Arc::from(*name), *up))
-                .collect()
+            all.iter().map(|(name, up)| (Arc::from(*name), *up)).collect()
         };
         let before = reach(&[("b", true), ("c", false), ("d", true)]);
         let after = reach(&[("b", false), ("c", true), ("d", true), ("e", false)]);
         let told = reach_changes(&before, &after);
-        assert_eq!(
-            told,
-            ["member b: does not answer", "member c: answers again"]
-        );
+        assert_eq!(told, ["member b: does not answer", "member c: answers again"]);
     }
 
     #[test]
@@ -359,21 +337,12 @@ mod tests {
         let (mut before, mut after) = (catalog(), catalog());
         before.set_table("old", with(None));
         before.set_table("carts", with(Some("cart")));
-        after.set_table(
-            "carts",
-            TableDefinition {
-                w: QuorumSize::All,
-                ..with(Some("cart"))
-            },
-        );
+        after.set_table("carts", TableDefinition { w: QuorumSize::All, ..with(Some("cart")) });
         after.set_table("new", with(Some("lww")));
         after.set_reconciler("set", module(b"newer", ModuleKind::DataType));
         let changes = catalog_changes(&before, &after);
-        let reconciler = format!(
-            "reconciler set: {} → {}",
-            Digest::of(b"set"),
-            Digest::of(b"newer")
-        );
+        let reconciler =
+            format!("reconciler set: {} → {}", Digest::of(b"set"), Digest::of(b"newer"));
         assert_eq!(
             changes,
             [

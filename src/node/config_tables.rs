@@ -55,10 +55,7 @@ pub struct ConfigTables {
 
 impl From<Definitions> for ConfigTables {
     fn from(tables: Definitions) -> Self {
-        ConfigTables {
-            tables,
-            ..ConfigTables::default()
-        }
+        ConfigTables { tables, ..ConfigTables::default() }
     }
 }
 
@@ -122,10 +119,7 @@ async fn keep_editing(
             }
             let Some(why) = waits else { return };
             if !std::mem::replace(&mut told, true) {
-                tracing::warn!(
-                    file = config.file,
-                    "a setting of the config file waits: {why}"
-                );
+                tracing::warn!(file = config.file, "a setting of the config file waits: {why}");
             }
             again_ms = node.now_ms() + WAIT_POLL.as_millis() as u64;
             if !waits_for_seeds {
@@ -176,10 +170,7 @@ impl Node {
             return Ok(());
         }
         self.check_config(&config)?;
-        let all_needed = config
-            .tables
-            .iter()
-            .filter(|(_, table)| table.reads_need_all());
+        let all_needed = config.tables.iter().filter(|(_, table)| table.reads_need_all());
         for (table, definition) in all_needed {
             tracing::warn!(
                 %table, n = definition.n,
@@ -203,8 +194,7 @@ impl Node {
         let makes_tables = is_first && config.tables.iter().any(is_missing);
         self.makes_tables.store(makes_tables, Ordering::Relaxed);
         let node = Arc::downgrade(&self.arc());
-        self.runtime
-            .spawn(keep_editing(node, config, said, is_first));
+        self.runtime.spawn(keep_editing(node, config, said, is_first));
         Ok(())
     }
 
@@ -243,10 +233,7 @@ impl Node {
 
     async fn note_said(&self, tables: &Definitions) -> Result<(), AdminError> {
         let bytes = record::write_config_tables(tables);
-        let request = StoreRequest::PutMeta {
-            name: CONFIG_RECORD,
-            bytes: bytes.into(),
-        };
+        let request = StoreRequest::PutMeta { name: CONFIG_RECORD, bytes: bytes.into() };
         self.ask_store(request).await?;
         Ok(())
     }

@@ -154,17 +154,11 @@ fn busy() -> AdminError {
 impl Node {
     /// Begins a dry run. Modules that cannot be run are refused at once.
     pub async fn dry_run(&self, plan: DryRunPlan) -> Result<Running, AdminError> {
-        self.readiness()
-            .map_err(|why| AdminError::Refused(Refusal::NotReady(why)))?;
+        self.readiness().map_err(|why| AdminError::Refused(Refusal::NotReady(why)))?;
         let permit = self.dry_runs.clone().try_acquire_owned();
         let permit = permit.map_err(|_| busy())?;
         let modules = self.ports.modules.clone();
-        let DryRunPlan {
-            table,
-            candidate,
-            limit,
-            examples,
-        } = plan;
+        let DryRunPlan { table, candidate, limit, examples } = plan;
         debug_assert!((1..=MAX_LIMIT).contains(&limit));
         let is_upload = matches!(candidate, Candidate::Bytes(_));
         let for_thread = table.clone();
@@ -198,10 +192,7 @@ impl Node {
                 tracing::debug!("whoever wanted a dry run has gone");
             }
         });
-        Ok(Running {
-            progress: shown,
-            report: awaited,
-        })
+        Ok(Running { progress: shown, report: awaited })
     }
 
     /// How many partitions there are.
@@ -309,12 +300,7 @@ fn fold_all(
     mut batches: mpsc::Receiver<Batch>,
     deadline_ms: u64,
 ) -> (Tally, Lawfulness) {
-    let Ready {
-        pair,
-        candidate,
-        seed,
-        permit,
-    } = ready;
+    let Ready { pair, candidate, seed, permit } = ready;
     let mut rest = Rest::default();
     let mut tally = Tally::default();
     let mut lawfulness = candidate.lawfulness;
@@ -398,15 +384,8 @@ impl Looking {
         let mut found = 0;
         for partition in (0..partitions).map(Partition) {
             if report.stopped.is_none() {
-                self.look(
-                    partition,
-                    keeps_states,
-                    &mut report,
-                    &mut found,
-                    &give,
-                    deadline_ms,
-                )
-                .await?;
+                self.look(partition, keeps_states, &mut report, &mut found, &give, deadline_ms)
+                    .await?;
             }
         }
         drop(give);
@@ -442,10 +421,7 @@ impl Looking {
         deadline_ms: u64,
     ) -> Result<(), AdminError> {
         let clock = self.node.ports.clock.clone();
-        let mut place = Place {
-            partition,
-            after: None,
-        };
+        let mut place = Place { partition, after: None };
         let mut last_from = None;
         loop {
             if clock.now().monotonic_ms >= deadline_ms {
@@ -509,13 +485,8 @@ impl Looking {
                 return Err(AdminError::Refused(refusal));
             }
             let only = Some(partition);
-            let ask = self
-                .node
-                .raw_page(self.table.id, place.clone(), only, PAGE_ITEMS);
-            let ask = PageAsk {
-                deleted: true,
-                ..ask
-            };
+            let ask = self.node.raw_page(self.table.id, place.clone(), only, PAGE_ITEMS);
+            let ask = PageAsk { deleted: true, ..ask };
             match self.node.page(ask).await {
                 Ok(page) => return Ok(Some(page)),
                 Err(Refusal::NoSuchTable) => return Err(AdminError::NoSuchTable),

@@ -93,9 +93,7 @@ impl Followers {
     /// Wakes all, since the node is about to stop.
     pub fn end(&self) {
         let tables = lock(&self.tables);
-        tables
-            .values()
-            .for_each(|heard| heard.changed.notify_waiters());
+        tables.values().for_each(|heard| heard.changed.notify_waiters());
     }
 }
 
@@ -111,11 +109,7 @@ impl<'n> Waiting<'n> {
         let mut tables = lock(&followers.tables);
         let heard = tables.entry(table).or_default().clone();
         followers.count.store(tables.len(), Ordering::Relaxed);
-        Waiting {
-            followers,
-            table,
-            heard,
-        }
+        Waiting { followers, table, heard }
     }
 }
 
@@ -125,10 +119,7 @@ impl Drop for Waiting<'_> {
         // It lets go under the lock, so that of two that end at once the second one sees that
         // nobody is left.
         drop(std::mem::take(&mut self.heard));
-        if tables
-            .get(&self.table)
-            .is_some_and(|heard| Arc::strong_count(heard) == 1)
-        {
+        if tables.get(&self.table).is_some_and(|heard| Arc::strong_count(heard) == 1) {
             tables.remove(&self.table);
         }
         self.followers.count.store(tables.len(), Ordering::Relaxed);
@@ -168,11 +159,7 @@ impl Node {
     ) -> Result<Changes, Refusal> {
         let (changed, cursor, more) = self.follow_groups(table, ask, &Ask::Follow).await?;
         let items = changed.into_iter().map(shown).collect();
-        Ok(Changes {
-            items,
-            cursor,
-            more,
-        })
+        Ok(Changes { items, cursor, more })
     }
 
     /// Asks the groups, with the question that `asking` makes, until they have something or the time is
@@ -279,11 +266,7 @@ impl Node {
                 group.unread_us = followed.changes.first().map(made_us);
                 continue;
             }
-            group.unread_us = followed
-                .changes
-                .last()
-                .filter(|_| !followed.done)
-                .map(made_us);
+            group.unread_us = followed.changes.last().filter(|_| !followed.done).map(made_us);
             if !followed.done {
                 (group.heard, more) = (None, true);
             }
@@ -323,19 +306,11 @@ impl Node {
         let Some(table) = self.tables().get(name).cloned() else {
             return;
         };
-        let ask = ChangesAsk {
-            table: table.id,
-            begin: Begin::Now,
-            limit: 0,
-            wait_ms: 0,
-        };
+        let ask = ChangesAsk { table: table.id, begin: Begin::Now, limit: 0, wait_ms: 0 };
         let asked = self.strict_changes(&table, ask);
         let begun = tokio::time::timeout(Duration::from_millis(timeout_ms), asked).await;
         if !matches!(begun, Ok(Ok(_))) {
-            tracing::warn!(
-                table = name,
-                "its changes are kept from its first reader on"
-            );
+            tracing::warn!(table = name, "its changes are kept from its first reader on");
         }
     }
 }
@@ -359,12 +334,7 @@ fn places(cursor: &Cursor, count: u32) -> Result<Vec<From>, Refusal> {
 
 /// A changed item as readers get it.
 pub(super) fn shown(changed: Changed) -> PageItem {
-    let Changed {
-        key,
-        at,
-        at_us,
-        left,
-    } = changed;
+    let Changed { key, at, at_us, left } = changed;
     let expired = left == Left::Ended;
     match left {
         Left::Item(item) => PageItem {
@@ -379,9 +349,7 @@ pub(super) fn shown(changed: Changed) -> PageItem {
             written_at_us: at_us,
             state: StateHash::OF_NOTHING,
             // This is the version of the deletion.
-            response: Response::Absent {
-                context: Some(forms::context(Some(at))),
-            },
+            response: Response::Absent { context: Some(forms::context(Some(at))) },
             expired,
         },
     }

@@ -10,11 +10,8 @@ impl Node {
     /// upload that met no majority, or from before a restart. It need not be fetched then.
     pub(super) fn look_for_modules(&self, catalog: &Catalog) {
         let held: BTreeSet<Digest> = self.ports.modules.held().into_iter().collect();
-        let lacking: Vec<Digest> = catalog
-            .digests()
-            .into_iter()
-            .filter(|digest| !held.contains(digest))
-            .collect();
+        let lacking: Vec<Digest> =
+            catalog.digests().into_iter().filter(|digest| !held.contains(digest)).collect();
         if lacking.is_empty() {
             return;
         }

@@ -51,12 +51,7 @@ fn row(changed: &Changed) -> Option<&[u8]> {
 fn recorded(row: Changed) -> Option<Recorded> {
     let record = Record::read(self::row(&row)?)?;
     let show = |left| {
-        shown(Changed {
-            key: record.key.clone(),
-            at: record.version,
-            at_us: row.at_us,
-            left,
-        })
+        shown(Changed { key: record.key.clone(), at: record.version, at_us: row.at_us, left })
     };
     Some(Recorded {
         new: show(record.new),

@@ -27,9 +27,7 @@ impl Node {
         loop {
             match self.page(self.raw_page(table, place, None, 1)).await {
                 Ok(page) if !page.items.is_empty() => return false,
-                Ok(Page {
-                    next: Some(next), ..
-                }) => place = next,
+                Ok(Page { next: Some(next), .. }) => place = next,
                 Ok(_) => return true,
                 Err(_) => return false,
             }

@@ -44,13 +44,7 @@ fn at_once(table: &Table) -> usize {
 }
 
 fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
-    StrictItem {
-        partition,
-        key,
-        ask,
-        attempt: None,
-        timeout_ms: UPKEEP_MS,
-    }
+    StrictItem { partition, key, ask, attempt: None, timeout_ms: UPKEEP_MS }
 }
 
 /// A question to a group that is about a table, and no single item.
@@ -134,11 +128,7 @@ impl Node {
     /// The question for the item of this key.
     fn about_item(&self, table: &Table, key: &ItemKey, ask: Ask) -> StrictItem {
         let (_, partition_key, _) = key.parts();
-        question(
-            self.partition(&table.name, &partition_key),
-            key.clone(),
-            ask,
-        )
+        question(self.partition(&table.name, &partition_key), key.clone(), ask)
     }
 
     /// In how many partitions an index has entries for all items; none if it has in all of them.
@@ -173,10 +163,7 @@ impl Node {
         ask: PageAsk,
     ) -> Result<Page, Refusal> {
         let (partition, timeout_ms) = (ask.place.partition, ask.timeout_ms);
-        let in_time = |question| StrictItem {
-            timeout_ms,
-            ..question
-        };
+        let in_time = |question| StrictItem { timeout_ms, ..question };
         let rest = |range: KeyRange, key| range.beyond(key, ask.reverse);
         let listing = Listing {
             range: ask.place.after.iter().fold(ask.range.clone(), rest),
@@ -187,10 +174,7 @@ impl Node {
             background: ask.background,
         };
         let list = in_time(about(table.id, partition, Ask::List(listing)));
-        let Listed {
-            items: rows,
-            mut reached,
-        } = self.lists(vec![list]).await?.remove(0);
+        let Listed { items: rows, mut reached } = self.lists(vec![list]).await?.remove(0);
         let read = |(row, entry): (ItemKey, Item)| Some((row, Entry::read(&entry.value)?));
         let entries: Vec<(ItemKey, Entry)> = rows.into_iter().filter_map(read).collect();
         let (mut items, mut bytes) = (Vec::new(), 0);
@@ -207,9 +191,7 @@ impl Node {
                 };
                 // The item may have changed since its entry was read, or the entry may be on its way out.
                 let is_its = |item: &Item| {
-                    index
-                        .key(&entry.key, item)
-                        .is_ok_and(|it| it.as_ref() == Some(row))
+                    index.key(&entry.key, item).is_ok_and(|it| it.as_ref() == Some(row))
                 };
                 match item {
                     Some(item) if !is_read(entry) || is_its(&item) => {
@@ -227,10 +209,7 @@ impl Node {
         }
         Ok(Page {
             items,
-            next: reached.map(|key| Place {
-                partition,
-                after: Some(key),
-            }),
+            next: reached.map(|key| Place { partition, after: Some(key) }),
             rows: entries.len() as u64,
             from: None,
         })

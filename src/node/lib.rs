@@ -105,10 +105,7 @@ pub enum ModuleError {
     #[error("{0}")]
     Invalid(String),
     #[error("{text}")]
-    Unlawful {
-        text: String,
-        counterexample: serde_json::Value,
-    },
+    Unlawful { text: String, counterexample: serde_json::Value },
     #[error("the module could not be stored: {0}")]
     Storage(String),
 }
@@ -371,11 +368,7 @@ impl Node {
     fn carry_out(&self, effects: &mut Vec<Effect>, known: &mut Vec<Input>) {
         for effect in effects.drain(..) {
             match effect {
-                Effect::Send {
-                    to,
-                    address,
-                    message,
-                } => {
+                Effect::Send { to, address, message } => {
                     self.transport().send(to, &address, message);
                 }
                 Effect::Contact { address, message } => {
@@ -429,11 +422,7 @@ impl Node {
                 Effect::Changes { request, changes } => tell(&self.changes, request, changes),
                 Effect::Sums { request, sums } => tell(&self.sums, request, sums),
                 Effect::Strict { request, response } => self.tell_strict(request, *response),
-                Effect::ServeModule {
-                    to,
-                    address,
-                    digest,
-                } => {
+                Effect::ServeModule { to, address, digest } => {
                     let node = self.arc();
                     self.runtime.spawn_blocking(move || {
                         let bytes = node.ports.modules.bytes(digest).unwrap_or_else(|error| {
@@ -483,9 +472,7 @@ impl Node {
     }
 
     fn transport(&self) -> &Arc<dyn Transport> {
-        self.transport
-            .get()
-            .expect("a node is started before it is stepped")
+        self.transport.get().expect("a node is started before it is stepped")
     }
 
     fn log_members(&self) {
@@ -498,10 +485,7 @@ impl Node {
     fn refresh_catalog(&self) {
         let (tables, catalog) = {
             let machine = self.machine.lock();
-            (
-                machine.tables().clone(),
-                Arc::new(machine.catalog().clone()),
-            )
+            (machine.tables().clone(), Arc::new(machine.catalog().clone()))
         };
         self.transport().require(catalog.oldest());
         changes::log_catalog(&self.catalog(), &catalog);
@@ -517,18 +501,12 @@ impl Node {
 
     /// The present tables; cheap.
     pub fn tables(&self) -> Arc<Tables> {
-        self.tables
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.tables.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The present catalog; cheap.
     pub fn catalog(&self) -> Arc<Catalog> {
-        self.catalog
-            .read()
-            .unwrap_or_else(PoisonError::into_inner)
-            .clone()
+        self.catalog.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The partition of an item of this table. Before a layout is known this is a placeholder, and
@@ -578,8 +556,6 @@ impl Node {
         // If the caller has gone, the store has done the work all the same.
         let tell = Box::new(move |result| drop(done.send(result)));
         self.ports.store.submit(request, tell);
-        reply
-            .await
-            .unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
+        reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))
     }
 }

@@ -29,10 +29,7 @@ impl MachineLock {
 
     /// Locks the machine. Poisoning is ignored: the process survives only panics that changed nothing.
     pub fn lock(&self) -> MachineGuard<'_> {
-        MachineGuard {
-            machine: super::lock(&self.0),
-            is_stepping: false,
-        }
+        MachineGuard { machine: super::lock(&self.0), is_stepping: false }
     }
 }
 

@@ -96,11 +96,7 @@ impl Metrics {
             in_flight.clone(),
         );
         let read_siblings = Histogram::new(SIBLINGS);
-        registry.register(
-            "read_siblings",
-            "Siblings that reads met",
-            read_siblings.clone(),
-        );
+        registry.register("read_siblings", "Siblings that reads met", read_siblings.clone());
         let fold_seconds = latency();
         registry.register(
             "fold_seconds",
@@ -189,18 +185,11 @@ impl Metrics {
 
     /// All metrics as text, with these figures of other parts.
     pub fn text(&self, others: &[Family]) -> String {
-        let counted = self
-            .counted
-            .get()
-            .map(|counted| counted())
-            .unwrap_or_default();
+        let counted = self.counted.get().map(|counted| counted()).unwrap_or_default();
         let mut text = String::new();
         encode_registry(&mut text, &self.registry)
             .and_then(|()| {
-                others
-                    .iter()
-                    .chain(&counted)
-                    .try_for_each(|family| family.encode(&mut text))
+                others.iter().chain(&counted).try_for_each(|family| family.encode(&mut text))
             })
             .and_then(|()| encode_eof(&mut text))
             .expect("writing to a String does not fail");
@@ -235,10 +224,7 @@ pub enum Samples {
 pub type Labels = Vec<(&'static str, String)>;
 
 fn escape(value: &str) -> String {
-    value
-        .replace('\\', "\\\\")
-        .replace('"', "\\\"")
-        .replace('\n', "\\n")
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
 }
 
 fn write_labels(out: &mut String, labels: &Labels) -> std::fmt::Result {
@@ -270,11 +256,7 @@ impl Family {
                 write_labels(out, labels)?;
                 writeln!(out, " {value}")
             }),
-            Samples::Histogram {
-                buckets,
-                beyond,
-                sum,
-            } => {
+            Samples::Histogram { buckets, beyond, sum } => {
                 let mut count = 0;
                 for (bound, here) in buckets {
                     count += here;
@@ -291,11 +273,7 @@ impl Family {
 
 /// A gauge without labels.
 pub fn gauge(name: &'static str, help: &'static str, value: u64) -> Family {
-    Family {
-        name,
-        help,
-        samples: Samples::Gauge(vec![(Vec::new(), value as f64)]),
-    }
+    Family { name, help, samples: Samples::Gauge(vec![(Vec::new(), value as f64)]) }
 }
 
 fn commits(figures: &Figures) -> Family {
@@ -304,9 +282,7 @@ fn commits(figures: &Figures) -> Family {
         name: "kinfold_store_commit_seconds",
         help: "How long commits took, which is mostly how long the disk took to sync",
         samples: Samples::Histogram {
-            buckets: counts
-                .map(|(bound_ms, count)| (f64::from(*bound_ms) / 1e3, *count))
-                .collect(),
+            buckets: counts.map(|(bound_ms, count)| (f64::from(*bound_ms) / 1e3, *count)).collect(),
             beyond: figures.commits_by_ms[COMMIT_MS.len()],
             sum: figures.commits_us as f64 / 1e6,
         },
@@ -336,11 +312,7 @@ pub fn of_store(figures: &Figures) -> Vec<Family> {
             "How much room the disk under the data directory has",
             figures.disk_free_bytes,
         ),
-        gauge(
-            "kinfold_disk_size_bytes",
-            "How large that disk is",
-            figures.disk_size_bytes,
-        ),
+        gauge("kinfold_disk_size_bytes", "How large that disk is", figures.disk_size_bytes),
         gauge(
             "kinfold_store_file_bytes",
             "How long the store's files are, without their logs",
@@ -365,11 +337,7 @@ pub fn of_store(figures: &Figures) -> Vec<Family> {
         Family {
             name: "kinfold_store_batch_changes",
             help: "Changes in each transaction",
-            samples: Samples::Histogram {
-                buckets,
-                beyond: 0,
-                sum: figures.changes as f64,
-            },
+            samples: Samples::Histogram { buckets, beyond: 0, sum: figures.changes as f64 },
         },
     ]
 }
@@ -378,10 +346,7 @@ pub fn of_store(figures: &Figures) -> Vec<Family> {
 pub fn of_modules(health: &BTreeMap<Digest, ModuleFigures>) -> Vec<Family> {
     let by = |pick: fn(&ModuleFigures) -> u64| {
         let label = |digest: &Digest| vec![("digest", digest.to_string())];
-        health
-            .iter()
-            .map(|(digest, health)| (label(digest), pick(health)))
-            .collect()
+        health.iter().map(|(digest, health)| (label(digest), pick(health))).collect()
     };
     vec![
         Family {
@@ -507,11 +472,7 @@ mod tests {
             ..Counters::default()
         }));
         let digest = Digest::of(b"module");
-        let fared = ModuleFigures {
-            folds: 9,
-            failures: 8,
-            ..ModuleFigures::default()
-        };
+        let fared = ModuleFigures { folds: 9, failures: 8, ..ModuleFigures::default() };
         others.extend(of_modules(&BTreeMap::from([(digest, fared)])));
         let module = format!("kinfold_module_failures_total{{digest=\"{digest}\"}} 8");
         others.push(Family {

@@ -84,19 +84,16 @@ pub enum NameRefused {
 impl NameRefused {
     /// Whether the change may be made all the same.
     pub fn may_be_taken(&self) -> bool {
-        matches!(
-            self,
-            NameRefused::Unmet { may_be_taken: true } | NameRefused::Unheard(_)
-        )
+        matches!(self, NameRefused::Unmet { may_be_taken: true } | NameRefused::Unheard(_))
     }
 }
 
 impl From<Refusal> for AdminError {
     fn from(refusal: Refusal) -> Self {
         match refusal {
-            Refusal::QuorumUnmet { may_be_done } => AdminError::Name(NameRefused::Unmet {
-                may_be_taken: may_be_done,
-            }),
+            Refusal::QuorumUnmet { may_be_done } => {
+                AdminError::Name(NameRefused::Unmet { may_be_taken: may_be_done })
+            }
             Refusal::Overloaded => AdminError::Refused(NodeRefusal::Overloaded),
             Refusal::NotReady(why) => AdminError::Refused(NodeRefusal::NotReady(why)),
             other => AdminError::Name(NameRefused::Unreadable(other.to_string())),
@@ -192,12 +189,11 @@ impl Node {
             CatalogChange::SetTable { name, .. }
                 if is_new || self.catalog().table(name).is_none() =>
             {
-                self.runtime
-                    .spawn(async move { node.make_table(change, until_ms).await })
+                self.runtime.spawn(async move { node.make_table(change, until_ms).await })
             }
-            CatalogChange::DeleteTable { .. } => self
-                .runtime
-                .spawn(async move { node.delete_table(change, until_ms).await }),
+            CatalogChange::DeleteTable { .. } => {
+                self.runtime.spawn(async move { node.delete_table(change, until_ms).await })
+            }
             _ => return self.spread(change, timeout_ms).await,
         };
         super::admin::joined(changed.await)?
@@ -213,10 +209,7 @@ impl Node {
         change: CatalogChange,
         until_ms: u64,
     ) -> Result<Applied, AdminError> {
-        let CatalogChange::SetTable {
-            name, definition, ..
-        } = &change
-        else {
+        let CatalogChange::SetTable { name, definition, .. } = &change else {
             unreachable!("only tables are made");
         };
         // What is refused anyway needs no name.
@@ -233,11 +226,7 @@ impl Node {
         let made = self.spread(change, self.left_ms(until_ms)).await;
         match (claim, made) {
             // Others may have spread it first.
-            (Some(_), Ok(applied)) => Ok(Applied {
-                created: true,
-                changed: true,
-                ..applied
-            }),
+            (Some(_), Ok(applied)) => Ok(Applied { created: true, changed: true, ..applied }),
             (Some(claim), Err(error)) if is_undone(&error) => {
                 self.give_back(&name, claim).await;
                 Err(error)
@@ -258,10 +247,7 @@ impl Node {
         let life = catalog.life(&name);
         let definition = catalog.table(&name);
         let is_strict = definition.is_some_and(TableDefinition::is_strict);
-        let derives = self
-            .tables()
-            .get(&name)
-            .is_some_and(|table| table.births.is_some());
+        let derives = self.tables().get(&name).is_some_and(|table| table.births.is_some());
         let applied = self.spread(change, self.left_ms(until_ms)).await?;
         // What fails now, the next one who makes a table of this name does, or `tend`.
         if is_strict {
@@ -371,8 +357,7 @@ impl Node {
             return Ok(());
         }
         let Decided { life, definition } = decided.clone();
-        self.change(|catalog| catalog.learn_table(name, life, definition))
-            .await
+        self.change(|catalog| catalog.learn_table(name, life, definition)).await
     }
 
     /// If whoever deleted a strict table did not see to its end, this node does.
@@ -399,14 +384,8 @@ impl Node {
         let condition = Condition::Is(vec![claim.version]);
         let until_ms = self.now_ms() + TIMEOUT_MS;
         let given = match claim.before {
-            Some(before) => self
-                .decide_name(name, &before, condition, until_ms)
-                .await
-                .map(drop),
-            None => self
-                .ask_names(name, Ask::Delete { condition }, until_ms)
-                .await
-                .map(drop),
+            Some(before) => self.decide_name(name, &before, condition, until_ms).await.map(drop),
+            None => self.ask_names(name, Ask::Delete { condition }, until_ms).await.map(drop),
         };
         if let Err(error) = given {
             tracing::warn!(table = name, %error, "the name of a table that was not made stays taken");
@@ -419,10 +398,7 @@ impl Node {
             return Ok(());
         }
         let until_ms = self.now_ms() + TIMEOUT_MS;
-        let free = Decided {
-            life,
-            definition: None,
-        };
+        let free = Decided { life, definition: None };
         for _ in 0..TRIES {
             let condition = match self.decided(name, until_ms).await? {
                 None => Condition::Absent,
@@ -467,10 +443,7 @@ impl Node {
             condition,
         };
         Ok(match self.ask_names(name, put, until_ms).await? {
-            Response::Written {
-                verdict: Verdict::Done { version },
-                ..
-            } => Some(version),
+            Response::Written { verdict: Verdict::Done { version }, .. } => Some(version),
             _ => None,
         })
     }
@@ -545,14 +518,10 @@ impl Node {
                 self.free_name(name, *life).await?;
                 continue;
             }
-            let present = Decided {
-                life: *life,
-                definition: self.catalog().table(name).cloned(),
-            };
+            let present = Decided { life: *life, definition: self.catalog().table(name).cloned() };
             let condition = version.map_or(Condition::Absent, |it| Condition::Is(vec![it]));
             let until_ms = self.now_ms() + TIMEOUT_MS;
-            self.decide_name(name, &present, condition, until_ms)
-                .await?;
+            self.decide_name(name, &present, condition, until_ms).await?;
         }
         let now_us = self.ports.clock.now().wall_us;
         for (name, (item, decided)) in &decided {

@@ -39,10 +39,7 @@ impl Node {
                 .map_err(AdminError::Remove)?;
             tracing::warn!(node = %self.name(), member = %name, "a member was given up");
         }
-        Ok(Recovered {
-            lost: lost.into_iter().map(|(_, name)| name).collect(),
-            partitions,
-        })
+        Ok(Recovered { lost: lost.into_iter().map(|(_, name)| name).collect(), partitions })
     }
 
     /// The members of these names or ids, none of which may be up, while all others have to be.
@@ -80,10 +77,7 @@ impl Node {
     /// Has strict tables go on without these nodes.
     async fn found_anew(&self, lost: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
         let recover = |lost| {
-            let effects = self
-                .machine
-                .lock()
-                .recover_strict(self.ports.clock.now(), lost);
+            let effects = self.machine.lock().recover_strict(self.ports.clock.now(), lost);
             self.perform(effects);
         };
         recover(Some(lost));

@@ -75,11 +75,9 @@ impl Node {
             match response.await {
                 Ok(response) => response,
                 // The node ends, and the write may have been stored.
-                Err(_) if is_write => Response::Refused(Refusal::QuorumUnmet {
-                    needed,
-                    got: 0,
-                    may_be_stored: true,
-                }),
+                Err(_) if is_write => {
+                    Response::Refused(Refusal::QuorumUnmet { needed, got: 0, may_be_stored: true })
+                }
                 Err(_) => shuts_down(),
             }
         };
@@ -120,12 +118,7 @@ impl Node {
             }
         };
         let behind_us = match changes.items.last().filter(|_| changes.more) {
-            Some(last) => self
-                .ports
-                .clock
-                .now()
-                .wall_us
-                .saturating_sub(last.written_at_us),
+            Some(last) => self.ports.clock.now().wall_us.saturating_sub(last.written_at_us),
             None => 0,
         };
         let metrics = &self.ports.metrics;

@@ -137,10 +137,7 @@ impl Node {
             StrictLook::Nothing => return None,
             StrictLook::NotReady(why) => {
                 let not_ready = Some(why);
-                return Some(StrictView {
-                    not_ready,
-                    ..StrictView::default()
-                });
+                return Some(StrictView { not_ready, ..StrictView::default() });
             }
             StrictLook::Asked(look) => look,
         };

@@ -59,13 +59,8 @@ impl Node {
         let last = ask.last.0.min(last);
         // All of one partition is read at once, or with the next page.
         let is_one = ask.place.partition.0 == last;
-        let mut making = Making {
-            place: ask.place.clone(),
-            items: Vec::new(),
-            bytes: 0,
-            rows: 0,
-            ask,
-        };
+        let mut making =
+            Making { place: ask.place.clone(), items: Vec::new(), bytes: 0, rows: 0, ask };
         let mut together = 1;
         loop {
             let spent_ms = self.ports.clock.now().monotonic_ms - begun_ms;
@@ -210,14 +205,8 @@ impl Making {
             self.place.after = Some(key);
         }
         self.place = match listed.reached {
-            Some(reached) => Place {
-                partition,
-                after: Some(reached),
-            },
-            None => Place {
-                partition: Partition(partition.0 + 1),
-                after: None,
-            },
+            Some(reached) => Place { partition, after: Some(reached) },
+            None => Place { partition: Partition(partition.0 + 1), after: None },
         };
         let is_full = self.items.len() >= self.ask.limit as usize;
         match &self.place.after {
@@ -228,12 +217,7 @@ impl Making {
     }
 
     fn page(self, next: Option<Place>) -> Page {
-        Page {
-            items: self.items,
-            next,
-            rows: self.rows,
-            from: None,
-        }
+        Page { items: self.items, next, rows: self.rows, from: None }
     }
 }
 
@@ -245,11 +229,7 @@ pub(super) fn shown(ask: &PageAsk, key: ItemKey, item: Item) -> PageItem {
         written_at_us,
         state: set.hash(),
         response: match ask.raw {
-            true => Response::Siblings {
-                set,
-                reason: None,
-                raw: true,
-            },
+            true => Response::Siblings { set, reason: None, raw: true },
             false => Response::Value(forms::value(item)),
         },
         expired: false,

@@ -207,10 +207,7 @@ mod tests {
 
     impl Clock for Breaking {
         fn now(&self) -> crate::clock::Now {
-            assert!(
-                !self.breaks.swap(false, Ordering::SeqCst),
-                "it was to break"
-            );
+            assert!(!self.breaks.swap(false, Ordering::SeqCst), "it was to break");
             self.clock.advance_ms(10);
             self.clock.now()
         }
@@ -311,12 +308,8 @@ mod tests {
         // has one thread, so no tick runs between these lines.
         match task {
             "handler" => {
-                let step = || {
-                    node.step(Input::Strict {
-                        request: RequestId(0),
-                        item: Box::new(item),
-                    })
-                };
+                let step =
+                    || node.step(Input::Strict { request: RequestId(0), item: Box::new(item) });
                 assert!(catch_unwind(AssertUnwindSafe(step)).is_err());
             }
             "inbox" => drop(node.strict(item)),
@@ -332,10 +325,7 @@ mod tests {
         }
         for task in ["handler", "inbox", "tick"] {
             let child = Command::new(std::env::current_exe().expect("the test binary"))
-                .args([
-                    "--exact",
-                    "tasks::tests::panic_inside_a_step_stops_the_process",
-                ])
+                .args(["--exact", "tasks::tests::panic_inside_a_step_stops_the_process"])
                 .env(PANIC_IN, task)
                 .output()
                 .expect("the child starts");

@@ -206,11 +206,7 @@ impl Node {
                 }
             })
             .collect();
-        Some(RingView {
-            position,
-            partition,
-            preference,
-        })
+        Some(RingView { position, partition, preference })
     }
 
     /// Which nodes own which partitions; none before a layout is known.
@@ -261,11 +257,8 @@ impl Node {
     pub fn metrics_text(&self) -> String {
         let counters = self.machine.lock().counters();
         let cluster = self.cluster_view();
-        let of_members = |name, help, samples| Family {
-            name,
-            help,
-            samples: Samples::Gauge(samples),
-        };
+        let of_members =
+            |name, help, samples| Family { name, help, samples: Samples::Gauge(samples) };
         let members = cluster.members.iter();
         let access = members.clone().map(|member| {
             let mode = member.posture.mode.to_string();
@@ -299,11 +292,7 @@ impl Node {
         families.extend(metrics::of_store(&self.ports.store.figures()));
         let health = self.ports.modules.all_health();
         families.extend(metrics::of_modules(&health));
-        families.extend(metrics::of_reconcilers(
-            &self.catalog(),
-            &health,
-            &self.troubles(),
-        ));
+        families.extend(metrics::of_reconcilers(&self.catalog(), &health, &self.troubles()));
         families.push(Family {
             name: "kinfold_log_lines_dropped",
             help: "Lines of this process's log that nobody read in time",

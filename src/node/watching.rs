@@ -63,9 +63,7 @@ impl Watchers {
 
     /// Wakes all, since the node is about to stop.
     pub fn end(&self) {
-        lock(&self.items)
-            .values()
-            .for_each(|changed| changed.notify_waiters());
+        lock(&self.items).values().for_each(|changed| changed.notify_waiters());
     }
 }
 

@@ -328,10 +328,8 @@ impl Cursor {
     pub fn is_whole(&self, partitions: u32) -> bool {
         let all = self.followed.iter();
         let all = all.flat_map(|followed| followed.partitions.iter());
-        let are_sound = self
-            .followed
-            .iter()
-            .all(|followed| followed.partitions.are_below(partitions));
+        let are_sound =
+            self.followed.iter().all(|followed| followed.partitions.are_below(partitions));
         let mut found = BTreeSet::new();
         are_sound && { all }.all(|partition| found.insert(partition)) && {
             found.len() == partitions as usize
@@ -369,20 +367,11 @@ mod tests {
             reached: Reached::default(),
             seen: Seen::default(),
         };
-        let of = |followed: Vec<Followed>| Cursor {
-            since_us: 0,
-            followed,
-        };
+        let of = |followed: Vec<Followed>| Cursor { since_us: 0, followed };
         assert!(of(vec![followed(&[(0, 1), (3, 3)]), followed(&[(2, 2)])]).is_whole(4));
-        assert!(
-            !of(vec![followed(&[(0, 1), (3, 3)])]).is_whole(4),
-            "one is missing"
-        );
+        assert!(!of(vec![followed(&[(0, 1), (3, 3)])]).is_whole(4), "one is missing");
         assert!(!of(vec![followed(&[(0, 3)]), followed(&[(2, 2)])]).is_whole(4));
         assert!(!of(vec![followed(&[(0, u32::MAX)])]).is_whole(4));
-        assert!(
-            !of(vec![followed(&[(2, 3), (0, 1)])]).is_whole(4),
-            "out of order"
-        );
+        assert!(!of(vec![followed(&[(2, 3), (0, 1)])]).is_whole(4), "out of order");
     }
 }

@@ -73,10 +73,7 @@ impl Edit {
             ));
         }
         let unseen = nodes(item).flat_map(|(actor, seen)| self.unseen(actor, seen));
-        Ok(Basis {
-            is_whole: self.is_whole,
-            unseen: unseen.collect(),
-        })
+        Ok(Basis { is_whole: self.is_whole, unseen: unseen.collect() })
     }
 
     /// The writes of one node that the client lacks.
@@ -89,11 +86,7 @@ impl Edit {
             _ => 1,
         };
         let (mut spans, mut first) = (Vec::new(), known_from.max(upto.saturating_add(1)));
-        for seen in single
-            .iter()
-            .copied()
-            .chain([item.highest().saturating_add(1)])
-        {
+        for seen in single.iter().copied().chain([item.highest().saturating_add(1)]) {
             if first < seen {
                 let last = seen - 1;
                 spans.push(Span { actor, first, last });
@@ -149,12 +142,7 @@ mod tests {
     }
 
     fn edit(client: &[(u64, &[u64])]) -> Edit {
-        Edit {
-            body: Bytes::new(),
-            is_whole: true,
-            client: context(client),
-            is_brief: true,
-        }
+        Edit { body: Bytes::new(), is_whole: true, client: context(client), is_brief: true }
     }
 
     fn unseen(edit: &Edit, item: &Context, max_actors: usize) -> Vec<(u64, u64, u64)> {
@@ -167,10 +155,7 @@ mod tests {
     fn the_module_is_told_the_gaps_in_what_the_client_saw() {
         let item = context(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
         let client = edit(&[(1, &[1, 2, 5, 6])]);
-        assert_eq!(
-            unseen(&client, &item, 20),
-            [(1, 3, 4), (1, 7, 7), (2, 1, 2)]
-        );
+        assert_eq!(unseen(&client, &item, 20), [(1, 3, 4), (1, 7, 7), (2, 1, 2)]);
         assert_eq!(unseen(&edit(&[]), &item, 20), [(1, 1, 7), (2, 1, 2)]);
         let client = edit(&[(1, &[1, 2, 3, 4, 5, 6, 7]), (2, &[1, 2])]);
         assert_eq!(unseen(&client, &item, 20), []);

@@ -60,30 +60,19 @@ pub use kinfold_cluster::membership::Address;
 #[derive(Debug)]
 pub enum Input {
     /// A client asks something of this node.
-    Client {
-        request: RequestId,
-        item: ItemRequest,
-    },
+    Client { request: RequestId, item: ItemRequest },
     /// A message arrived from a peer whose handshake was accepted.
     Peer { from: NodeId, message: Message },
     /// The shell never handed these messages to the network, because the peer could not be reached
     /// or its queue was full. So what they asked did not happen. `to` is [`NodeId::NOBODY`] for a
     /// contact.
-    Undelivered {
-        to: NodeId,
-        message: Message,
-        overloaded: bool,
-    },
+    Undelivered { to: NodeId, message: Message, overloaded: bool },
     /// The connection to the peer broke: what was sent on it may or may not have arrived.
     Disconnected { peer: NodeId },
     /// A store effect is done.
     Stored { job: JobId, reply: Stored },
     /// A guest effect is done.
-    Guest {
-        job: JobId,
-        reply: GuestReply,
-        cost: GuestCost,
-    },
+    Guest { job: JobId, reply: GuestReply, cost: GuestCost },
     /// This node holds these modules.
     ModulesHeld { digests: Vec<Digest> },
     /// These modules recognise an operation that a client sends again. The shell says so before it
@@ -95,11 +84,7 @@ pub enum Input {
     /// other members.
     Used { used: Vec<(ShareId, Usage)> },
     /// An operator asks for a change of the catalog that is durable on a majority.
-    Publish {
-        request: RequestId,
-        change: CatalogChange,
-        timeout_ms: u64,
-    },
+    Publish { request: RequestId, change: CatalogChange, timeout_ms: u64 },
     /// A module that arrived could not be written to disk. The machine fetches it again.
     ModuleNotKept { digest: Digest },
     /// The shell asks for a page of a table's items.
@@ -109,10 +94,7 @@ pub enum Input {
     /// The shell asks which items of a table changed.
     Changes { request: RequestId, ask: ChangesAsk },
     /// A client asks something of an item in a strict table.
-    Strict {
-        request: RequestId,
-        item: Box<StrictItem>,
-    },
+    Strict { request: RequestId, item: Box<StrictItem> },
 }
 
 impl Input {
@@ -130,11 +112,7 @@ impl Input {
 #[derive(Debug)]
 pub enum Effect {
     /// Hand the message to the network. `address` is the last one at which the peer listened.
-    Send {
-        to: NodeId,
-        address: Address,
-        message: Message,
-    },
+    Send { to: NodeId, address: Address, message: Message },
     /// As `Send`, to a seed that is known by its address only.
     Contact { address: Address, message: Message },
     /// Read or change what this node stores.
@@ -142,16 +120,9 @@ pub enum Effect {
     /// Run a guest.
     Guest { job: JobId, request: GuestRequest },
     /// Answer a client.
-    Respond {
-        request: RequestId,
-        response: Response,
-    },
+    Respond { request: RequestId, response: Response },
     /// A peer asks for the bytes of a module: send them if they are here.
-    ServeModule {
-        to: NodeId,
-        address: Address,
-        digest: Digest,
-    },
+    ServeModule { to: NodeId, address: Address, digest: Digest },
     /// The bytes of a module that this node lacked have arrived: write them to disk.
     KeepModule { digest: Digest, bytes: Bytes },
     /// Tables or reconcilers changed: shells that cache them must read them again.
@@ -164,34 +135,19 @@ pub enum Effect {
     /// Show this text to an operator.
     Fault { text: String },
     /// Tell the operator what became of the change.
-    Published {
-        request: RequestId,
-        outcome: Result<Applied, PublishRefused>,
-    },
+    Published { request: RequestId, outcome: Result<Applied, PublishRefused> },
     /// No reconciler uses this module any more: the shell may drop what it keeps of it in memory.
     ForgetModule { digest: Digest },
     /// How much the clients of another node have used of what the limits count.
     UsedElsewhere { used: Vec<(ShareId, Usage)> },
     /// The page that the shell asked for, or why there is none.
-    Page {
-        request: RequestId,
-        page: Result<Page, Refusal>,
-    },
+    Page { request: RequestId, page: Result<Page, Refusal> },
     /// The sums that the shell asked for, or why there are none.
-    Sums {
-        request: RequestId,
-        sums: Result<Sums, Refusal>,
-    },
+    Sums { request: RequestId, sums: Result<Sums, Refusal> },
     /// The changes that the shell asked for, or why there are none.
-    Changes {
-        request: RequestId,
-        changes: Result<Changes, Refusal>,
-    },
+    Changes { request: RequestId, changes: Result<Changes, Refusal> },
     /// Answer a client that asked something of a strict table.
-    Strict {
-        request: RequestId,
-        response: Box<strict::request::Response>,
-    },
+    Strict { request: RequestId, response: Box<strict::request::Response> },
 }
 
 /// A question for the sums of a partition; see `protocol/pages/sums.rs`.
@@ -303,18 +259,9 @@ pub enum StoreRequest {
     /// Changes one row by [`super::replica::apply`]. If the change took effect (`Written`,
     /// `Synced`, `Replaced`), the same transaction notes the hints: this node also holds the item
     /// for these nodes.
-    Update {
-        partition: Partition,
-        key: ItemKey,
-        mutation: Mutation,
-        hints: Vec<NodeId>,
-    },
+    Update { partition: Partition, key: ItemKey, mutation: Mutation, hints: Vec<NodeId> },
     /// Notes hints for an item that is stored already.
-    AddHints {
-        partition: Partition,
-        key: ItemKey,
-        hints: Vec<NodeId>,
-    },
+    AddHints { partition: Partition, key: ItemKey, hints: Vec<NodeId> },
     /// Up to `limit` hints for the node, oldest first, with their rows.
     Hints { target: NodeId, limit: usize },
     /// Forgets delivered hints, all of one file ([`HintId::file`]): the store does what concerns
@@ -324,9 +271,7 @@ pub enum StoreRequest {
     /// still has this hash; otherwise it stays, and the item's present state is delivered again.
     /// With the item's last hint the row goes, too: a stand-in that has handed over everything
     /// keeps nothing.
-    DropHints {
-        hints: Vec<(HintId, Partition, ItemKey, Option<StateHash>)>,
-    },
+    DropHints { hints: Vec<(HintId, Partition, ItemKey, Option<StateHash>)> },
     /// How many hints are held for each node.
     CountHints,
     /// Writes a named record of the node itself (membership, catalog, layout).
@@ -336,45 +281,25 @@ pub enum StoreRequest {
     /// partition that was answered before, and none that is answered later. The store reads every
     /// row whole, so that damage shows. Large rows make for fewer leaves, but there is at least one
     /// unless the end is reached.
-    Derive {
-        partition: Partition,
-        after: Option<ItemKey>,
-        limit: usize,
-    },
+    Derive { partition: Partition, after: Option<ItemKey>, limit: usize },
     /// The leaves that lie in these buckets of the partition's trees, of which there are `width`
     /// (see `merkle.rs`), in the order of keys; damaged rows are left out. There are at most
     /// `limit` of them. When there are more, asking again returns the same ones, so the limit only
     /// guards memory and should never be reached. The store goes through all keys of the partition:
     /// for 4,096 items that takes some 3 ms of a processor, for 400,000 some 300 ms, and three
     /// times that in a debug build.
-    Leaves {
-        partition: Partition,
-        buckets: Vec<u32>,
-        width: u32,
-        limit: usize,
-    },
+    Leaves { partition: Partition, buckets: Vec<u32>, width: u32, limit: usize },
     /// Reads those of these rows that exist and are sound, until they exceed `max_bytes` of values.
-    ReadMany {
-        partition: Partition,
-        keys: Vec<ItemKey>,
-        max_bytes: usize,
-    },
+    ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
     /// Rows of a partition, in the order of keys.
     Scan { partition: Partition, scan: Scan },
     /// Forgets rows whose state still has this hash: strays that their owners hold, and reaped
     /// tombstones. With `hints`, also forgets all hints that name these items, if the row went or
     /// did not exist.
-    Forget {
-        partition: Partition,
-        items: Vec<(ItemKey, StateHash)>,
-        hints: bool,
-    },
+    Forget { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
     /// Forgets these rows if they cannot be read, and all hints that name them. Every owner was
     /// asked before, and what they had is stored.
-    ForgetDamaged {
-        partition: Partition,
-        keys: Vec<ItemKey>,
-    },
+    ForgetDamaged { partition: Partition, keys: Vec<ItemKey> },
     /// Counts the hints that name an item of this partition. This takes its turn among the changes.
     CountHintsOf { partition: Partition },
     /// Reads only the hash of one row's state, for a coordinator that does not need the value. The
@@ -402,12 +327,7 @@ pub enum StoreRequest {
     /// Reads one row for an attempt of a write. If the item has seen the write's key before, the
     /// context in the answer names it, even if it is one of the [older](super::older) keys. If it
     /// has not, and with `brief`, the store reads only the hash of the state.
-    Recall {
-        partition: Partition,
-        key: ItemKey,
-        once: Once,
-        brief: bool,
-    },
+    Recall { partition: Partition, key: ItemKey, once: Once, brief: bool },
     /// Forgets expired [older keys](super::older), a few at a time, and answers how many files hold
     /// more of them. With `turn`, the next period begins for which keys are kept.
     AgeKeys { turn: bool },
@@ -503,10 +423,6 @@ impl StoreError {
     pub fn unreadable(key: &ItemKey, damage: &Damage) -> Self {
         let text = format!("{key:?}: {damage}");
         // A row that a newer release wrote is sound, and must not be replaced.
-        if damage.is_newer() {
-            StoreError::Io(text)
-        } else {
-            StoreError::Corrupt(text)
-        }
+        if damage.is_newer() { StoreError::Io(text) } else { StoreError::Corrupt(text) }
     }
 }

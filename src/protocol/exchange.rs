@@ -63,11 +63,7 @@ pub struct Difference {
 impl Difference {
     /// The difference from this peer in this partition and class.
     pub fn new(peer: NodeId, partition: Partition, class: Class) -> Self {
-        Difference {
-            peer,
-            partition,
-            class,
-        }
+        Difference { peer, partition, class }
     }
 }
 
@@ -117,12 +113,7 @@ pub enum Ask {
     },
     /// Sent by a session that descends the trees: which children of these nodes differ? `nodes` are
     /// places in this level, each with the sums of its children.
-    Branches {
-        partition: Partition,
-        class: Class,
-        level: u32,
-        nodes: Vec<(u32, Vec<Sum>)>,
-    },
+    Branches { partition: Partition, class: Class, level: u32, nodes: Vec<(u32, Vec<Sum>)> },
     /// Sent by a session at the end of its descent. `leaves` are all items that the sender holds in
     /// these buckets: which of them does the receiver hold otherwise, or lack, and which others
     /// does it have?
@@ -135,22 +126,12 @@ pub enum Ask {
     },
     /// Sent by a session of a node that lacks most of a partition: the rows after this key, in
     /// order.
-    Pull {
-        partition: Partition,
-        class: Class,
-        after: Option<ItemKey>,
-    },
+    Pull { partition: Partition, class: Class, after: Option<ItemKey> },
     /// Sent by a session: rows that the receiver wants. It syncs them into its store durably.
-    Give {
-        partition: Partition,
-        rows: Vec<(ItemKey, SiblingSet)>,
-    },
+    Give { partition: Partition, rows: Vec<(ItemKey, SiblingSet)> },
     /// Sent before a node drops strays, which are items that it does not own: which of these states
     /// does the receiver, an owner, not hold exactly so?
-    Holds {
-        partition: Partition,
-        items: Vec<(ItemKey, StateHash)>,
-    },
+    Holds { partition: Partition, items: Vec<(ItemKey, StateHash)> },
     /// Sent by the node that wants to reap tombstones: does the receiver have anything that could
     /// bring back what these tombstones deleted? `layout` is the version of the sender's layout,
     /// and `aged_ms` says how long ago the sender's first ballot about them was, 0 in the first
@@ -163,19 +144,11 @@ pub enum Ask {
         items: Vec<(ItemKey, StateHash)>,
     },
     /// Sent after all ballots agreed: forget these tombstones where their state is still the same.
-    Reap {
-        partition: Partition,
-        items: Vec<(ItemKey, StateHash)>,
-    },
+    Reap { partition: Partition, items: Vec<(ItemKey, StateHash)> },
     /// The rows of one table after this key, in order: with `singles` all of them, else only those
     /// that have more than one version. The sender shows them and does not store them. Only nodes
     /// of 0.1 ask this; later ones send [`scan::Ask`](super::scan::Ask).
-    Survey {
-        table: TableId,
-        partition: Partition,
-        after: Option<ItemKey>,
-        singles: bool,
-    },
+    Survey { table: TableId, partition: Partition, after: Option<ItemKey>, singles: bool },
     /// Sent by the owner that wants to remove expired items: which of these items does the receiver
     /// hold exactly so, and have they ended by its own clock? The answer is a [`Answer::Vote`].
     Ended {
@@ -299,9 +272,7 @@ impl Inquiry for Ask {
             sweep.is_at(partition) || old_ms.is_some_and(lingers)
         };
         let trees = machine.tree_builder.trees();
-        machine
-            .peer_requests
-            .on_ask(io!(machine), trees, asker, self, is_unsettled);
+        machine.peer_requests.on_ask(io!(machine), trees, asker, self, is_unsettled);
     }
 
     fn on_answer(
@@ -367,11 +338,8 @@ pub fn differing_children(
         let mine = trees.children(partition, class, level, *index)?;
         let first = index * super::merkle::FANOUT;
         let pairs = mine.iter().zip(theirs).zip(first..);
-        differing.extend(
-            pairs
-                .filter(|((mine, theirs), _)| mine != theirs)
-                .map(|(_, child)| child),
-        );
+        differing
+            .extend(pairs.filter(|((mine, theirs), _)| mine != theirs).map(|(_, child)| child));
     }
     Some(differing)
 }

@@ -77,11 +77,7 @@ impl Get {
         me: NodeId,
         is_up: impl Fn(NodeId) -> bool,
     ) -> (Self, Vec<GetAction>) {
-        let usable = if strict {
-            n.min(preference.len())
-        } else {
-            preference.len()
-        };
+        let usable = if strict { n.min(preference.len()) } else { preference.len() };
         let mut replicas: Vec<Replica> = preference[..usable]
             .iter()
             .enumerate()
@@ -108,10 +104,7 @@ impl Get {
             finished: false,
         };
         let ask = get.n.min(live.max(get.r)).min(get.replicas.len());
-        let first = get.replicas[..ask]
-            .iter()
-            .position(|replica| replica.node == me)
-            .unwrap_or(0);
+        let first = get.replicas[..ask].iter().position(|replica| replica.node == me).unwrap_or(0);
         let mut actions = Vec::with_capacity(ask);
         for place in 0..ask {
             get.ask(place, place != first, &mut actions);
@@ -129,10 +122,7 @@ impl Get {
             Known::Hash(hash) => Known::AskedAgain(hash),
             _ => Known::Asked { hash_only },
         };
-        actions.push(GetAction::Ask {
-            node: replica.node,
-            hash_only,
-        });
+        actions.push(GetAction::Ask { node: replica.node, hash_only });
     }
 
     /// Whether this read is over.
@@ -162,11 +152,7 @@ impl Get {
             "it is the hash of this very state"
         );
         let mut actions = Vec::new();
-        let Some(replica) = self
-            .replicas
-            .iter_mut()
-            .find(|replica| replica.node == node)
-        else {
+        let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node) else {
             return actions;
         };
         match (answer, replica.known) {
@@ -201,10 +187,7 @@ impl Get {
     /// A node could not be reached, or could not read.
     pub fn on_failure(&mut self, node: NodeId) -> Vec<GetAction> {
         let mut actions = Vec::new();
-        if let Some(replica) = self
-            .replicas
-            .iter_mut()
-            .find(|replica| replica.node == node)
+        if let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node)
             && matches!(replica.known, Known::Asked { .. } | Known::AskedAgain(_))
         {
             replica.known = Known::Failed;
@@ -219,14 +202,9 @@ impl Get {
         if self.answered || self.finished {
             return actions;
         }
-        if !self
-            .replicas
-            .iter()
-            .any(|replica| matches!(replica.known, Known::Joined(_)))
-            && let Some(place) = self
-                .replicas
-                .iter()
-                .position(|replica| matches!(replica.known, Known::Hash(_)))
+        if !self.replicas.iter().any(|replica| matches!(replica.known, Known::Joined(_)))
+            && let Some(place) =
+                self.replicas.iter().position(|replica| matches!(replica.known, Known::Hash(_)))
         {
             self.ask(place, false, &mut actions);
         }
@@ -246,25 +224,19 @@ impl Get {
         }
         if !self.answered && !self.finished {
             self.answered = true;
-            actions.push(GetAction::Unmet {
-                got: self.counted() as u32,
-            });
+            actions.push(GetAction::Unmet { got: self.counted() as u32 });
         }
         self.finish(&mut actions);
         actions
     }
 
     fn idle(&self) -> Option<usize> {
-        self.replicas
-            .iter()
-            .position(|replica| replica.known == Known::Nothing)
+        self.replicas.iter().position(|replica| replica.known == Known::Nothing)
     }
 
     /// Whether a state with this hash is in the join.
     fn has_joined(&self, hash: StateHash) -> bool {
-        self.replicas
-            .iter()
-            .any(|replica| replica.known == Known::Joined(hash))
+        self.replicas.iter().any(|replica| replica.known == Known::Joined(hash))
     }
 
     /// How many replicas are known to hold no more than the join.
@@ -299,15 +271,10 @@ impl Get {
         if self.finished {
             return;
         }
-        let joined_any = self
-            .replicas
-            .iter()
-            .any(|replica| matches!(replica.known, Known::Joined(_)));
+        let joined_any =
+            self.replicas.iter().any(|replica| matches!(replica.known, Known::Joined(_)));
         let state_coming = self.replicas.iter().any(|replica| {
-            matches!(
-                replica.known,
-                Known::Asked { hash_only: false } | Known::AskedAgain(_)
-            )
+            matches!(replica.known, Known::Asked { hash_only: false } | Known::AskedAgain(_))
         });
         // The coordinator asks for the state behind a hash that no joined state has. While no state
         // is in hand at all, one is enough to begin with.
@@ -326,11 +293,8 @@ impl Get {
         if !self.answered {
             if self.counted() >= self.r {
                 self.answered = true;
-                let hash = if self.joined.is_empty() {
-                    StateHash::OF_NOTHING
-                } else {
-                    self.joined_hash
-                };
+                let hash =
+                    if self.joined.is_empty() { StateHash::OF_NOTHING } else { self.joined_hash };
                 let set = self.joined.clone();
                 actions.push(GetAction::Answer { set, hash });
             } else {
@@ -353,9 +317,7 @@ impl Get {
         }
         if self.outstanding() == 0 {
             self.answered = true;
-            actions.push(GetAction::Unmet {
-                got: self.counted() as u32,
-            });
+            actions.push(GetAction::Unmet { got: self.counted() as u32 });
         }
     }
 
@@ -374,10 +336,7 @@ impl Get {
                 _ => false,
             };
             if differs {
-                actions.push(GetAction::Repair {
-                    node: replica.node,
-                    set: self.joined.clone(),
-                });
+                actions.push(GetAction::Repair { node: replica.node, set: self.joined.clone() });
             }
         }
     }
@@ -393,10 +352,7 @@ mod tests {
     fn state(counters: &[u64]) -> SiblingSet {
         let mut set = SiblingSet::new();
         for &counter in counters {
-            let actor = Actor {
-                node: NodeId(9),
-                epoch: Epoch(1),
-            };
+            let actor = Actor { node: NodeId(9), epoch: Epoch(1) };
             let version = Version {
                 value: Some(bytes::Bytes::from_static(b"v")),
                 content_type: "text/plain".into(),
@@ -410,32 +366,21 @@ mod tests {
     }
 
     fn hash(set: &SiblingSet) -> ReadAnswer {
-        ReadAnswer::Hash {
-            hash: set.hash(),
-            is_empty: set.is_empty(),
-        }
+        ReadAnswer::Hash { hash: set.hash(), is_empty: set.is_empty() }
     }
 
     fn answer(set: &SiblingSet) -> GetAction {
-        GetAction::Answer {
-            set: set.clone(),
-            hash: set.hash(),
-        }
+        GetAction::Answer { set: set.clone(), hash: set.hash() }
     }
 
     fn ask(node: u64, hash_only: bool) -> GetAction {
-        GetAction::Ask {
-            node: NodeId(node),
-            hash_only,
-        }
+        GetAction::Ask { node: NodeId(node), hash_only }
     }
 
     /// Node 1 coordinates and is the first of three owners.
     fn get(nodes: u64, r: usize, strict: bool, down: &[u64]) -> (Get, Vec<GetAction>) {
         let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
-        Get::new(&preference, 3, r, strict, NodeId(1), |node| {
-            !down.contains(&node.0)
-        })
+        Get::new(&preference, 3, r, strict, NodeId(1), |node| !down.contains(&node.0))
     }
 
     #[test]
@@ -444,10 +389,7 @@ mod tests {
         let (mut get, actions) = get(3, 2, false, &[]);
         assert_eq!(actions, [ask(1, false), ask(2, true), ask(3, true)]);
         assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
-        assert_eq!(
-            get.on_answer(NodeId(1), ReadAnswer::State(set.clone())),
-            [answer(&set)]
-        );
+        assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(set.clone())), [answer(&set)]);
         assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
         assert!(get.is_finished());
     }
@@ -458,15 +400,9 @@ mod tests {
         let (mut get, _) = get(3, 2, false, &[]);
         assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(old.clone())), []);
         assert_eq!(get.on_answer(NodeId(2), hash(&new)), [ask(2, false)]);
-        assert_eq!(
-            get.on_answer(NodeId(2), ReadAnswer::State(new.clone())),
-            [answer(&new)]
-        );
+        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(new.clone())), [answer(&new)]);
         // The last reply shows which nodes lag: both that hold the old state.
-        let repair = |node| GetAction::Repair {
-            node: NodeId(node),
-            set: new.clone(),
-        };
+        let repair = |node| GetAction::Repair { node: NodeId(node), set: new.clone() };
         assert_eq!(get.on_answer(NodeId(3), hash(&old)), [repair(1), repair(3)]);
     }
 
@@ -478,10 +414,7 @@ mod tests {
         assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
         // The node that was asked for its state fails, so another one is asked for it.
         assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
-        assert_eq!(
-            get.on_answer(NodeId(2), ReadAnswer::State(set.clone())),
-            [answer(&set)]
-        );
+        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
     }
 
     #[test]
@@ -489,10 +422,7 @@ mod tests {
         let (mut get, actions) = get(5, 2, false, &[2, 3]);
         assert_eq!(actions, [ask(1, false), ask(4, true), ask(5, true)]);
         let nothing = SiblingSet::new();
-        assert_eq!(
-            get.on_answer(NodeId(1), ReadAnswer::State(nothing.clone())),
-            []
-        );
+        assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(nothing.clone())), []);
         assert_eq!(get.on_answer(NodeId(4), hash(&nothing)), []);
         // Nor does a whole state that is empty count. Nodes that seem down are asked last, but they
         // are asked.
@@ -536,10 +466,7 @@ mod tests {
         assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
         // Without that state the coordinator asks one of them for its own, and again no other node.
         assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
-        assert_eq!(
-            get.on_answer(NodeId(2), ReadAnswer::State(set.clone())),
-            [answer(&set)]
-        );
+        assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
     }
 
     #[test]

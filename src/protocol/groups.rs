@@ -167,11 +167,7 @@ impl Strict {
         let wanted = Event::Wanted {
             owners: owners.collect(),
             nodes: nodes.into_iter().collect(),
-            cluster: io
-                .cluster
-                .membership
-                .cluster()
-                .map_or(0, |cluster| cluster.0),
+            cluster: io.cluster.membership.cluster().map_or(0, |cluster| cluster.0),
             is_first: io.cluster.membership.is_first_seed(),
         };
         self.step(io, wanted);
@@ -264,17 +260,9 @@ impl Strict {
         self.begin(io);
         let attempt = item.attempt.unwrap_or_else(|| drawn(io));
         self.waiting += 1;
-        let ask = Request {
-            partition: item.partition,
-            key: item.key,
-            ask: item.ask,
-            attempt,
-        };
-        let event = Event::Client {
-            request: request.0,
-            ask: Arc::new(ask),
-            timeout_ms: item.timeout_ms,
-        };
+        let ask = Request { partition: item.partition, key: item.key, ask: item.ask, attempt };
+        let event =
+            Event::Client { request: request.0, ask: Arc::new(ask), timeout_ms: item.timeout_ms };
         self.step(io, event);
     }
 
@@ -370,9 +358,7 @@ impl Strict {
         }
         self.step(io, Event::Look);
         let groups = self.groups.as_ref();
-        groups.map_or(StrictLook::Nothing, |groups| {
-            StrictLook::Asked(groups.last_look())
-        })
+        groups.map_or(StrictLook::Nothing, |groups| StrictLook::Asked(groups.last_look()))
     }
 
     /// What a look found, once it is over.

@@ -157,10 +157,7 @@ impl Deliveries {
 
     /// The target has the state that a hint was about.
     pub fn on_delivered(&mut self, node: NodeId, delivered: Delivered) {
-        if let Some(batch) = self
-            .targets
-            .get_mut(&node)
-            .and_then(|target| target.batch.as_mut())
+        if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut())
             && batch.awaited.remove(&delivered.id)
         {
             batch.delivered.push(delivered);
@@ -169,11 +166,7 @@ impl Deliveries {
 
     /// A hint did not arrive, or the store could not read the batch.
     pub fn on_failed(&mut self, node: NodeId, hint: Option<HintId>) {
-        if let Some(batch) = self
-            .targets
-            .get_mut(&node)
-            .and_then(|target| target.batch.as_mut())
-        {
+        if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut()) {
             batch.failed = true;
             match hint {
                 Some(id) => {
@@ -208,10 +201,7 @@ impl Deliveries {
             } else {
                 target.failures = 0;
             }
-            target.held = target
-                .held
-                .saturating_sub(batch.delivered.len() as u64)
-                .max(1);
+            target.held = target.held.saturating_sub(batch.delivered.len() as u64).max(1);
             if !batch.delivered.is_empty() {
                 done.push((target.begun_ms, batch.delivered));
             }
@@ -236,10 +226,7 @@ mod tests {
             turns.extend(&due);
             // Each batch ends before the next one may begin.
             let hint = Hint {
-                id: HintId {
-                    file: 0,
-                    sequence: now_ms as i64,
-                },
+                id: HintId { file: 0, sequence: now_ms as i64 },
                 partition: Partition(0),
                 key: ItemKey::new(super::super::id::TableId(1), b"k", None),
                 row: None,

@@ -205,8 +205,7 @@ impl Desk {
     /// Whether the disk is full, as far as the last changes have shown. Other owners have what this
     /// node could not store, and send it when there is room.
     pub fn is_full(&self) -> bool {
-        self.full_ms
-            .is_some_and(|full_ms| self.now.monotonic_ms < full_ms + FULL_MS)
+        self.full_ms.is_some_and(|full_ms| self.now.monotonic_ms < full_ms + FULL_MS)
     }
 
     /// A number that this node uses once in this life.
@@ -272,12 +271,8 @@ impl Desk {
     /// The messages to this peer that have no answer yet, in the order of their numbers.
     pub fn awaited_from(&self, peer: NodeId) -> Vec<MessageId> {
         let from_it = |(_, (node, _)): &(&MessageId, &(NodeId, Asked))| *node == peer;
-        let mut ids: Vec<MessageId> = self
-            .asked
-            .iter()
-            .filter(from_it)
-            .map(|(id, _)| *id)
-            .collect();
+        let mut ids: Vec<MessageId> =
+            self.asked.iter().filter(from_it).map(|(id, _)| *id).collect();
         ids.sort_unstable();
         ids
     }
@@ -326,11 +321,7 @@ impl<'a> Io<'a> {
         let Some(address) = self.cluster.membership.address(to).cloned() else {
             return false;
         };
-        self.effects.push(Effect::Send {
-            to,
-            address,
-            message,
-        });
+        self.effects.push(Effect::Send { to, address, message });
         true
     }
 
@@ -354,10 +345,7 @@ impl Io<'_> {
     /// Asks a node, which may be this one, on behalf of the part `of`.
     pub fn question<Q: Listed>(&mut self, node: NodeId, of: Q::Asker, question: Q) -> MessageId {
         let (question, asker) = question.listed(of);
-        self.ask(node, Asked::Question(asker), |id| Message::Ask {
-            id,
-            question: question.into(),
-        })
+        self.ask(node, Asked::Question(asker), |id| Message::Ask { id, question: question.into() })
     }
 
     /// Answers a question of another node, or of this one.

@@ -191,10 +191,7 @@ impl Machine {
     }
 
     fn take_in(&mut self, now: Now, input: Input) {
-        debug_assert!(
-            now.monotonic_ms >= self.desk.now.monotonic_ms,
-            "monotonic time went back"
-        );
+        debug_assert!(now.monotonic_ms >= self.desk.now.monotonic_ms, "monotonic time went back");
         let stood_still = now.follows_standstill(self.desk.now);
         self.desk.now = now;
         if stood_still {
@@ -209,11 +206,9 @@ impl Machine {
                 self.items.on_client(io!(self), request, item);
             }
             Input::Peer { from, message } => self.on_message(from, message),
-            Input::Undelivered {
-                to,
-                message,
-                overloaded,
-            } => self.on_undelivered(to, &message, overloaded),
+            Input::Undelivered { to, message, overloaded } => {
+                self.on_undelivered(to, &message, overloaded)
+            }
             Input::Disconnected { peer } => self.on_disconnected(peer),
             Input::Stored { job, reply } => self.on_stored(job, reply),
             Input::Guest { job, reply, cost } => self.on_guest(job, reply, cost),
@@ -224,11 +219,7 @@ impl Machine {
                 self.fetch_modules();
             }
             Input::Tick => self.tick(),
-            Input::Publish {
-                request,
-                change,
-                timeout_ms,
-            } => self.publish(|publisher, office| {
+            Input::Publish { request, change, timeout_ms } => self.publish(|publisher, office| {
                 publisher.on_publish(office, request, change, timeout_ms);
             }),
             Input::ModuleNotKept { digest } => self.modules.on_not_kept(digest),
@@ -272,10 +263,7 @@ impl Machine {
 
     /// Time passed.
     fn tick(&mut self) {
-        let Now {
-            monotonic_ms: now_ms,
-            wall_us,
-        } = self.desk.now;
+        let Now { monotonic_ms: now_ms, wall_us } = self.desk.now;
         let dice = &mut self.desk.dice;
         let gossip = self.cluster.membership.tick(now_ms, wall_us, dice);
         self.on_gossip(gossip);
@@ -307,8 +295,7 @@ impl Machine {
             let mut members = cluster.membership.members();
             members.any(|member| hints.held(member.node) > 0 && cluster.is_up(member.node))
         };
-        self.sweep
-            .tick(io!(self), self.tree_builder.trees(), hints_wait);
+        self.sweep.tick(io!(self), self.tree_builder.trees(), hints_wait);
         self.reaper.tick(io!(self));
         self.expired_items.tick(io!(self));
         self.pages.tick(io!(self));
@@ -369,15 +356,9 @@ impl Machine {
     fn on_gossip(&mut self, gossip: Vec<Gossip>) {
         for event in gossip {
             match event {
-                Gossip::Send {
-                    to,
-                    address,
-                    message,
-                } => self.desk.effects.push(Effect::Send {
-                    to,
-                    address,
-                    message: message.into(),
-                }),
+                Gossip::Send { to, address, message } => {
+                    self.desk.effects.push(Effect::Send { to, address, message: message.into() })
+                }
                 Gossip::Contact { address, message } => {
                     let message = message.into();
                     self.desk.effects.push(Effect::Contact { address, message });
@@ -395,9 +376,9 @@ impl Machine {
                     self.desk.effects.push(renew);
                     self.strict.on_renewed(io!(self));
                 }
-                Gossip::Fault(fault) => self.desk.effects.push(Effect::Fault {
-                    text: fault.to_string(),
-                }),
+                Gossip::Fault(fault) => {
+                    self.desk.effects.push(Effect::Fault { text: fault.to_string() })
+                }
             }
         }
     }

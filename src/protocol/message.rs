@@ -76,12 +76,7 @@ pub enum Ask {
     /// reconciler.
     Get { raw: bool },
     /// Writes a value. With `representation` the response is what a read would give.
-    Put {
-        client: Context,
-        value: Bytes,
-        content_type: Arc<str>,
-        representation: bool,
-    },
+    Put { client: Context, value: Bytes, content_type: Arc<str>, representation: bool },
     /// Deletes the versions that the context covers; without a context, those that a quorum read
     /// finds.
     Delete { client: Option<Context> },
@@ -246,11 +241,7 @@ pub enum Refusal {
         "{got} of the {needed} replicas needed answered in time{}",
         if *.may_be_stored { "; the write may still be stored, so read before writing it again" } else { "" }
     )]
-    QuorumUnmet {
-        needed: u32,
-        got: u32,
-        may_be_stored: bool,
-    },
+    QuorumUnmet { needed: u32, got: u32, may_be_stored: bool },
     #[error("this node has more work than it can queue; try again after a moment")]
     Overloaded,
     #[error("this node is not ready: {0}")]
@@ -295,11 +286,7 @@ pub enum Refusal {
 impl Refusal {
     /// Only `got` of the `needed` replicas answered.
     pub fn unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
-        Refusal::QuorumUnmet {
-            needed,
-            got,
-            may_be_stored,
-        }
+        Refusal::QuorumUnmet { needed, got, may_be_stored }
     }
 }
 

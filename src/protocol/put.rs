@@ -87,10 +87,7 @@ fn copies_for(groups: &[Vec<NodeId>]) -> Vec<Copy> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PutAction {
     /// Give the write to a node, which stores it for itself or for `hint_for`.
-    Store {
-        node: NodeId,
-        hint_for: Option<NodeId>,
-    },
+    Store { node: NodeId, hint_for: Option<NodeId> },
     /// Note a hint for this owner in the coordinator's own store.
     HintHere { primary: NodeId },
     /// Every group has W replicas: the client gets its success.
@@ -218,17 +215,11 @@ impl Put {
             match copy.place {
                 Place::Sent { .. } => {
                     self.awaited.push(copy.primary);
-                    actions.push(PutAction::Store {
-                        node: copy.primary,
-                        hint_for: None,
-                    });
+                    actions.push(PutAction::Store { node: copy.primary, hint_for: None });
                 }
                 Place::Standing(node) => {
                     self.awaited.push(node);
-                    actions.push(PutAction::Store {
-                        node,
-                        hint_for: Some(copy.primary),
-                    });
+                    actions.push(PutAction::Store { node, hint_for: Some(copy.primary) });
                 }
                 Place::Acked | Place::Hinted | Place::HintedHere => {}
             }
@@ -239,10 +230,7 @@ impl Put {
             for copy in &self.copies {
                 if !matches!(copy.place, Place::Acked | Place::Sent { .. }) {
                     self.awaited.push(copy.primary);
-                    actions.push(PutAction::Store {
-                        node: copy.primary,
-                        hint_for: None,
-                    });
+                    actions.push(PutAction::Store { node: copy.primary, hint_for: None });
                 }
             }
         }
@@ -316,10 +304,7 @@ impl Put {
                 self.stand_in(node, place);
                 self.copies[place].place = Place::Standing(node);
                 self.awaited.push(node);
-                actions.push(PutAction::Store {
-                    node,
-                    hint_for: Some(primary),
-                });
+                actions.push(PutAction::Store { node, hint_for: Some(primary) });
             }
             None => {
                 self.copies[place].place = Place::HintedHere;
@@ -344,10 +329,7 @@ impl Put {
                 copy.place = Place::Sent { hedged: true };
                 copy.hedge = Some(node);
                 self.awaited.push(node);
-                actions.push(PutAction::Store {
-                    node,
-                    hint_for: Some(copy.primary),
-                });
+                actions.push(PutAction::Store { node, hint_for: Some(copy.primary) });
             }
         }
         actions
@@ -366,9 +348,7 @@ impl Put {
                 if broken(Variant::SlowPrimaryUnhinted) {
                     continue;
                 }
-                actions.push(PutAction::HintHere {
-                    primary: copy.primary,
-                });
+                actions.push(PutAction::HintHere { primary: copy.primary });
             }
         }
         self.awaited.clear();
@@ -392,10 +372,7 @@ impl Put {
     fn count(&self, group: usize) -> (usize, usize) {
         let has = |(_, groups): &&(NodeId, Groups)| groups.has(group);
         let may = |node: &&NodeId| self.counts_in(**node).has(group);
-        (
-            self.acked.iter().filter(has).count(),
-            self.awaited.iter().filter(may).count(),
-        )
+        (self.acked.iter().filter(has).count(), self.awaited.iter().filter(may).count())
     }
 
     /// Whether some group cannot reach its number with the nodes that got the write.

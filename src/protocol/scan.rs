@@ -24,10 +24,7 @@ pub struct Buckets {
 impl Buckets {
     /// The `wanted` ones of `width` buckets.
     pub fn new(width: u32, wanted: BTreeSet<u32>) -> Self {
-        Buckets {
-            width,
-            wanted: wanted.into_iter().collect(),
-        }
+        Buckets { width, wanted: wanted.into_iter().collect() }
     }
 
     /// Whether the item lies in one of these buckets.

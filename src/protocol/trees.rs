@@ -108,10 +108,8 @@ impl Trees {
             let changed = self.changed.get(&partition).copied();
             self.reached.of(partition).max(changed.unwrap_or_default())
         });
-        (!self.reached.after.is_empty()).then(|| LogReached {
-            log: self.reached.log,
-            sequences: sequences.collect(),
-        })
+        (!self.reached.after.is_empty())
+            .then(|| LogReached { log: self.reached.log, sequences: sequences.collect() })
     }
 
     /// The number of buckets of each tree.
@@ -133,10 +131,7 @@ impl Trees {
     /// Whether there are items of this class, in finished trees or those that are being derived.
     pub fn has_class(&self, class: Class) -> bool {
         let deriving = self.deriving.iter().map(|deriving| &deriving.trees);
-        self.known
-            .values()
-            .chain(deriving)
-            .any(|trees| trees.contains_key(&class))
+        self.known.values().chain(deriving).any(|trees| trees.contains_key(&class))
     }
 
     /// Whether the partition's trees are built.
@@ -219,10 +214,7 @@ impl Trees {
         }
         if let Some(deriving) = &mut self.deriving
             && deriving.partition == change.partition
-            && deriving
-                .cursor
-                .as_ref()
-                .is_some_and(|cursor| change.key <= *cursor)
+            && deriving.cursor.as_ref().is_some_and(|cursor| change.key <= *cursor)
         {
             count(&mut deriving.trees, width, change, class);
         }
@@ -322,10 +314,7 @@ impl Trees {
             match leaf.hash {
                 Some(hash) => {
                     let class = class_of(leaf.key.table());
-                    let tree = deriving
-                        .trees
-                        .entry(class)
-                        .or_insert_with(|| Tree::new(width));
+                    let tree = deriving.trees.entry(class).or_insert_with(|| Tree::new(width));
                     tree.change(&leaf.key, None, Some(hash));
                 }
                 None => deriving.damaged += 1,
@@ -335,12 +324,7 @@ impl Trees {
         if !done || deriving.void {
             return None;
         }
-        let Derivation {
-            partition,
-            trees,
-            damaged,
-            ..
-        } = self.deriving.take()?;
+        let Derivation { partition, trees, damaged, .. } = self.deriving.take()?;
         let before = self.known.insert(partition, trees);
         let differed = before.is_some_and(|before| {
             let now = &self.known[&partition];
@@ -353,11 +337,7 @@ impl Trees {
             };
             roots(&before) != roots(now)
         });
-        Some(Derived {
-            partition,
-            damaged,
-            differed,
-        })
+        Some(Derived { partition, damaged, differed })
     }
 }
 
@@ -510,11 +490,7 @@ mod tests {
         trees.next_request(0, 0);
         trees.on_leaves(&[], true, class_of);
         let last = merkle::FANOUT.pow(trees.depth() - 1) - 1;
-        assert!(
-            trees
-                .children(PARTITION, 1, trees.depth() - 1, last)
-                .is_some()
-        );
+        assert!(trees.children(PARTITION, 1, trees.depth() - 1, last).is_some());
         for (level, index) in [
             (0, 1),
             (trees.depth() - 1, last + 1),
@@ -547,21 +523,12 @@ mod tests {
     fn rot_shows_when_the_rows_are_looked_at() {
         let mut trees = Trees::default();
         trees.set_partitions(1);
-        let leaf = |hash| Leaf {
-            key: key(1),
-            hash,
-            deleted_us: None,
-            ends: Ends::default(),
-        };
+        let leaf = |hash| Leaf { key: key(1), hash, deleted_us: None, ends: Ends::default() };
         trees.next_request(0, 0);
         trees.on_leaves(&[leaf(state(1))], true, class_of);
         trees.next_request(1000, 0);
         let found = trees.on_leaves(&[leaf(None)], true, class_of);
-        let expected = Derived {
-            partition: PARTITION,
-            damaged: 1,
-            differed: true,
-        };
+        let expected = Derived { partition: PARTITION, damaged: 1, differed: true };
         assert_eq!(found, Some(expected));
         assert_eq!(trees.root(PARTITION, 1), Some((Sum::default(), 0)));
     }

@@ -38,10 +38,9 @@ mod tests {
     #[test]
     fn a_quantity_that_is_null_is_refused_for_the_cart_only() {
         let cart = OR_CART.expect("it is built in");
-        for refused in [
-            r#"{"add": "apple", "quantity": null}"#,
-            r#"{"quantity":null,"set":"apple"}"#,
-        ] {
+        for refused in
+            [r#"{"add": "apple", "quantity": null}"#, r#"{"quantity":null,"set":"apple"}"#]
+        {
             assert!(refusal(cart, refused.as_bytes()).is_some(), "{refused}");
             assert_eq!(refusal(Digest::of(b"another"), refused.as_bytes()), None);
         }

@@ -19,9 +19,7 @@ static BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
         let mut others = NEWEST.iter().filter(|(_, newest)| *newest != bytes);
         others.find(|(known, _)| *known == name)
     };
-    released
-        .filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1)))
-        .collect()
+    released.filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1))).collect()
 });
 
 /// The bytes that run for the module with this digest, if those are not its own.
@@ -61,11 +59,7 @@ mod tests {
             let released = released.expect("it runs");
             assert_eq!(newest.digest(), Digest::of(bytes), "known as released");
             assert!(newest.counts_once() && !released.counts_once());
-            Editions {
-                newest: newest.digest(),
-                released: released.digest(),
-                sandbox,
-            }
+            Editions { newest: newest.digest(), released: released.digest(), sandbox }
         }
 
         /// Folds states, and applies an operation under a dot, by name if it has one.
@@ -78,10 +72,7 @@ mod tests {
             (node, counter): (u64, u64),
         ) -> (Bytes, String) {
             let dot = |node, counter| Dot {
-                actor: Actor {
-                    node: NodeId(node),
-                    epoch: Epoch(9),
-                },
+                actor: Actor { node: NodeId(node), epoch: Epoch(9) },
                 counter,
             };
             let siblings = states.iter().zip(1..).map(|(state, number)| GuestSibling {
@@ -107,10 +98,9 @@ mod tests {
                 is_stand_in: false,
             };
             match run_now(&self.sandbox, &request) {
-                GuestReply::Done {
-                    value: Some(state),
-                    view: Some(view),
-                } => (state, String::from_utf8_lossy(&view.body).into_owned()),
+                GuestReply::Done { value: Some(state), view: Some(view) } => {
+                    (state, String::from_utf8_lossy(&view.body).into_owned())
+                }
                 other => panic!("{other:?}"),
             }
         }
@@ -122,20 +112,8 @@ mod tests {
     fn editions_read_what_the_released_modules_made_and_the_other_way_round() {
         for (name, again, more, both, once) in [
             ("pn-counter", r#"{"add":1}"#, r#"{"add":10}"#, "22", "31"),
-            (
-                "or-cart",
-                r#"{"add":"a"}"#,
-                r#"{"add":"b"}"#,
-                r#"{"a":2,"b":2}"#,
-                r#"{"a":1,"b":3}"#,
-            ),
-            (
-                "or-set",
-                r#"{"add":"a"}"#,
-                r#"{"add":"b"}"#,
-                r#"["a","b"]"#,
-                r#"["a","b"]"#,
-            ),
+            ("or-cart", r#"{"add":"a"}"#, r#"{"add":"b"}"#, r#"{"a":2,"b":2}"#, r#"{"a":1,"b":3}"#),
+            ("or-set", r#"{"add":"a"}"#, r#"{"add":"b"}"#, r#"["a","b"]"#, r#"["a","b"]"#),
             (
                 "lww-map",
                 r#"{"set":{"a":1}}"#,

@@ -69,12 +69,8 @@ pub fn check(
 
 /// Tries the laws on these siblings alone.
 pub fn check_siblings(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) -> Verdict {
-    let module = Module {
-        sandbox,
-        loaded,
-        fuel_before: loaded.figures().fuel,
-        max_fuel: MAX_CHECK_FUEL,
-    };
+    let module =
+        Module { sandbox, loaded, fuel_before: loaded.figures().fuel, max_fuel: MAX_CHECK_FUEL };
     match kinfold_laws::check_siblings(&module, siblings.to_vec()) {
         Ok(()) => Verdict::NoCounterexample { cases: 1 },
         Err(found) => Verdict::Violated(found),
@@ -90,11 +86,7 @@ pub fn fold(
     if let [only] = siblings {
         return Ok(only.value.clone());
     }
-    let item = Item {
-        table: "t".to_owned(),
-        partition_key: b"k".to_vec(),
-        sort_key: None,
-    };
+    let item = Item { table: "t".to_owned(), partition_key: b"k".to_vec(), sort_key: None };
     let siblings: Vec<GuestSibling> = siblings.iter().map(guest_sibling).collect();
     match sandbox.fold(loaded, &call(&item), &siblings)? {
         Outcome::Merged(value) => Ok(Some(value)),
@@ -129,9 +121,7 @@ fn failure(failure: Failure) -> kinfold_laws::Failure {
 /// Whether another call may begin.
 fn is_wanted() -> Result<(), kinfold_laws::Failure> {
     match patience::is_over() {
-        true => Err(kinfold_laws::Failure::Unavailable(
-            "the check is over".to_owned(),
-        )),
+        true => Err(kinfold_laws::Failure::Unavailable("the check is over".to_owned())),
         false => Ok(()),
     }
 }
@@ -141,10 +131,7 @@ fn guest_dot(dot: &Dot) -> dot::Dot {
     let mut actor = [0; 16];
     let length = dot.actor.len().min(16);
     actor[..length].copy_from_slice(&dot.actor[..length]);
-    dot::Dot {
-        actor: Actor::from_bytes(actor),
-        counter: dot.counter,
-    }
+    dot::Dot { actor: Actor::from_bytes(actor), counter: dot.counter }
 }
 
 fn guest_sibling(sibling: &Sibling) -> GuestSibling {
@@ -211,14 +198,10 @@ impl Subject for Module<'_> {
             written_at_us: event.written_at_us,
             name: None,
         };
-        let applied = self
-            .sandbox
-            .apply(self.loaded, &call(item), state, &operation);
+        let applied = self.sandbox.apply(self.loaded, &call(item), state, &operation);
         if let Err(Failure::Refused(_)) = &applied {
             // A node asks this, too.
-            self.sandbox
-                .fault_of(self.loaded, &operation.body)
-                .map_err(failure)?;
+            self.sandbox.fault_of(self.loaded, &operation.body).map_err(failure)?;
         }
         applied.map(Vec::from).map_err(failure)
     }
@@ -227,10 +210,7 @@ impl Subject for Module<'_> {
         is_wanted()?;
         let view = self.sandbox.render(self.loaded, state, MAX_OUTPUT_BYTES);
         let view = view.map_err(failure)?;
-        Ok(View {
-            body: view.body.into(),
-            content_type: view.content_type.to_string(),
-        })
+        Ok(View { body: view.body.into(), content_type: view.content_type.to_string() })
     }
 
     fn calls_equal(&self, one: &[u8], other: &[u8]) -> Result<bool, kinfold_laws::Failure> {

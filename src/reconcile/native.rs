@@ -33,10 +33,8 @@ impl NativeGuests {
         let mut state = match &request.siblings[..] {
             [only] => only.version.value.clone(),
             siblings => {
-                let values: Vec<&Bytes> = siblings
-                    .iter()
-                    .filter_map(|sibling| sibling.version.value.as_ref())
-                    .collect();
+                let values: Vec<&Bytes> =
+                    siblings.iter().filter_map(|sibling| sibling.version.value.as_ref()).collect();
                 (!values.is_empty()).then(|| union(values.iter().map(|value| &value[..])))
             }
         };
@@ -49,10 +47,10 @@ impl NativeGuests {
             let limit = request.max_output_bytes;
             return GuestReply::Failed(format!("gave more than {limit} bytes of output"));
         }
-        let view = state.as_ref().filter(|_| request.render).map(|state| View {
-            body: state.clone(),
-            content_type: "text/plain".into(),
-        });
+        let view = state
+            .as_ref()
+            .filter(|_| request.render)
+            .map(|state| View { body: state.clone(), content_type: "text/plain".into() });
         GuestReply::Done { value: state, view }
     }
 }
@@ -79,10 +77,7 @@ struct Sum {
 
 fn count(request: &GuestRequest) -> GuestReply {
     let mut sums = Sums::new();
-    let values = request
-        .siblings
-        .iter()
-        .filter_map(|sibling| sibling.version.value.as_ref());
+    let values = request.siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
     let mut has_state = false;
     for value in values {
         has_state = true;
@@ -112,9 +107,7 @@ fn count(request: &GuestRequest) -> GuestReply {
     }
     let line = |(actor, entry): (&String, &Sum)| {
         let names = entry.named.iter();
-        let names: String = names
-            .map(|(name, amount)| format!(" {name} {amount}"))
-            .collect();
+        let names: String = names.map(|(name, amount)| format!(" {name} {amount}")).collect();
         format!("{actor} {} {}{names}\n", entry.counter, entry.sum)
     };
     let state: String = sums.iter().map(line).collect();
@@ -130,26 +123,18 @@ fn count(request: &GuestRequest) -> GuestReply {
 /// Applies one operation as `pn-counter` does: an operation that the state knows changes nothing,
 /// and if several actors have counted it, all but the lowest take theirs back.
 fn add(sums: &mut Sums, actor: String, operation: &Operation, amount: i64) {
-    let knows = |sum: &Sum| {
-        operation
-            .name
-            .is_some_and(|name| sum.named.contains_key(&name))
-    };
+    let knows = |sum: &Sum| operation.name.is_some_and(|name| sum.named.contains_key(&name));
     if sums.values().any(knows) {
         return;
     }
     let lower = sums.range::<String, _>(..&actor);
-    let lower: BTreeSet<u64> = lower
-        .flat_map(|(_, sum)| sum.named.keys().copied())
-        .collect();
+    let lower: BTreeSet<u64> = lower.flat_map(|(_, sum)| sum.named.keys().copied()).collect();
     let entry = sums.entry(actor).or_default();
     let yielded = entry.named.extract_if(.., |name, _| lower.contains(name));
     let yielded: i64 = yielded.map(|(_, amount)| amount).sum();
     entry.counter = operation.dot.counter;
     entry.sum = entry.sum.saturating_add(amount - yielded);
-    entry
-        .named
-        .extend(operation.name.map(|name| (name, amount)));
+    entry.named.extend(operation.name.map(|name| (name, amount)));
 }
 
 /// The sum over all actors, in which each name counts once.
@@ -215,10 +200,7 @@ mod tests {
     struct Native;
 
     fn dot(node: u64) -> Dot {
-        let actor = Actor {
-            node: NodeId(node),
-            epoch: Epoch(1),
-        };
+        let actor = Actor { node: NodeId(node), epoch: Epoch(1) };
         Dot { actor, counter: 1 }
     }
 
@@ -269,9 +251,7 @@ mod tests {
                 siblings.push(only.clone());
             }
             match NativeGuests::answer(&request(&siblings)) {
-                GuestReply::Done {
-                    value: Some(value), ..
-                } => Ok(Outcome::Merged(value.to_vec())),
+                GuestReply::Done { value: Some(value), .. } => Ok(Outcome::Merged(value.to_vec())),
                 GuestReply::Done { value: None, .. } => Ok(Outcome::Deleted),
                 other => Err(Failure::Refused(format!("{other:?}"))),
             }
@@ -280,12 +260,10 @@ mod tests {
 
     #[test]
     fn the_union_of_lines_is_lawful() {
-        let report = kinfold_laws::check(
-            &Native,
-            &Samples::Module,
-            Settings::new(7, 300),
-            &mut |_| ControlFlow::Continue(()),
-        );
+        let report =
+            kinfold_laws::check(&Native, &Samples::Module, Settings::new(7, 300), &mut |_| {
+                ControlFlow::Continue(())
+            });
         match report.verdict {
             Verdict::NoCounterexample { cases } => assert!(cases > 200, "{cases}"),
             other => panic!("{other:?}"),
@@ -306,10 +284,9 @@ mod tests {
                 name: None,
             });
             match NativeGuests::answer(&asked) {
-                GuestReply::Done {
-                    value: Some(state),
-                    view: Some(view),
-                } => (state, String::from_utf8_lossy(&view.body).into_owned()),
+                GuestReply::Done { value: Some(state), view: Some(view) } => {
+                    (state, String::from_utf8_lossy(&view.body).into_owned())
+                }
                 other => panic!("{other:?}"),
             }
         };

@@ -287,9 +287,7 @@ impl Ward {
         };
         let patience_ms = if is_failing { PROBE_PATIENCE_MS } else { 0 };
         let due = now_ms >= quarantine.next_probe_ms + patience_ms;
-        let alone = quarantine
-            .probing_ms
-            .is_none_or(|begun_ms| now_ms >= begun_ms + PROBE_LOST_MS);
+        let alone = quarantine.probing_ms.is_none_or(|begun_ms| now_ms >= begun_ms + PROBE_LOST_MS);
         if due && alone {
             quarantine.probing_ms = Some(now_ms);
             return Admission::Run { probe: true };
@@ -459,11 +457,7 @@ fn lock(ward: &Mutex<Ward>) -> MutexGuard<'_, Ward> {
 impl Guarded {
     /// Passes requests that are worth running to these guests.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
-        Guarded {
-            guests,
-            clock,
-            ward: Arc::default(),
-        }
+        Guarded { guests, clock, ward: Arc::default() }
     }
 }
 

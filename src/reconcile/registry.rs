@@ -41,12 +41,8 @@ static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
 pub(super) static NEWEST: &[(&str, &[u8])] = embedded!("");
 
 /// The digests of the built-ins, in the same order.
-static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> = LazyLock::new(|| {
-    BUILT_INS
-        .iter()
-        .map(|(_, bytes)| Digest::of(bytes))
-        .collect()
-});
+static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
+    LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| Digest::of(bytes)).collect());
 
 /// The modules that are compiled into the server: name and bytes.
 pub fn built_ins() -> &'static [(&'static str, &'static [u8])] {
@@ -114,10 +110,8 @@ pub struct Registry {
 impl Registry {
     /// Uses the folder, making it if need be.
     pub fn open(folder: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
-        fs::create_dir_all(&folder).map_err(|source| RegistryError::Io {
-            path: folder.clone(),
-            source,
-        })?;
+        fs::create_dir_all(&folder)
+            .map_err(|source| RegistryError::Io { path: folder.clone(), source })?;
         Ok(Registry { folder, sandbox })
     }
 
@@ -164,8 +158,7 @@ impl Registry {
             return Ok(());
         }
         let path = self.path(digest);
-        self.write(&path, bytes)
-            .map_err(|source| RegistryError::Io { path, source })
+        self.write(&path, bytes).map_err(|source| RegistryError::Io { path, source })
     }
 
     /// Writes a temporary file, syncs it, renames it, and syncs the folder: after a crash the file
@@ -292,26 +285,17 @@ mod tests {
 
         registry.keep(digest, MISBEHAVE).expect("kept");
         assert!(registry.has(digest));
-        assert_eq!(
-            registry.bytes(digest).expect("read").as_deref(),
-            Some(MISBEHAVE)
-        );
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVE));
         registry.load(digest).expect("runs");
 
         let path = registry.path(digest);
         let mut damaged = MISBEHAVE.to_vec();
         damaged[100] ^= 1;
         fs::write(&path, damaged).expect("damaged");
-        assert!(matches!(
-            registry.bytes(digest),
-            Err(RegistryError::Damaged { .. })
-        ));
+        assert!(matches!(registry.bytes(digest), Err(RegistryError::Damaged { .. })));
         // When a peer sends the bytes again, the module is mended.
         registry.keep(digest, MISBEHAVE).expect("kept");
-        assert_eq!(
-            registry.bytes(digest).expect("read").as_deref(),
-            Some(MISBEHAVE)
-        );
+        assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVE));
     }
 
     #[test]
@@ -332,17 +316,12 @@ mod tests {
     fn an_upload_is_checked_and_described() {
         let folder = tempfile::tempdir().expect("a folder");
         let registry = registry(&folder);
-        let (_, or_cart) = built_ins()
-            .iter()
-            .find(|(name, _)| *name == "or-cart")
-            .expect("or-cart");
+        let (_, or_cart) =
+            built_ins().iter().find(|(name, _)| *name == "or-cart").expect("or-cart");
         let info = registry.inspect(or_cart, false, 1).expect("lawful").info;
         assert_eq!(info.kind, ModuleKind::DataType);
         assert!(info.eager && info.built_in && info.folds_eagerly());
-        assert!(matches!(
-            info.lawfulness,
-            Lawfulness::NoCounterexample { .. }
-        ));
+        assert!(matches!(info.lawfulness, Lawfulness::NoCounterexample { .. }));
 
         let refused = registry.inspect(MISBEHAVE, false, 1).expect_err("refused");
         assert!(matches!(refused, InspectError::Unlawful(_)), "{refused}");
@@ -352,10 +331,7 @@ mod tests {
         // The guest in C is lawful, and so are all values, since they are just bytes.
         let in_c = include_bytes!("../../reconcilers/prebuilt/test/c-bitmap.wasm");
         let info = registry.inspect(in_c, false, 1).expect("lawful").info;
-        assert!(matches!(
-            info.lawfulness,
-            Lawfulness::NoCounterexample { .. }
-        ));
+        assert!(matches!(info.lawfulness, Lawfulness::NoCounterexample { .. }));
         let garbage = registry.inspect(b"garbage", true, 1);
         assert!(matches!(garbage, Err(InspectError::Invalid(_))));
     }

@@ -160,11 +160,7 @@ fn lock(desk: &Mutex<Desk>) -> MutexGuard<'_, Desk> {
 impl Sharing {
     /// Shares the answers of these guests.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
-        Sharing {
-            guests,
-            clock,
-            desk: Arc::default(),
-        }
+        Sharing { guests, clock, desk: Arc::default() }
     }
 }
 
@@ -188,10 +184,10 @@ impl Guests for Sharing {
             let Some(done) = desk.join(question, &request, done) else {
                 return;
             };
-            desk.flights.entry(question).or_default().push(Flight {
-                request: request.clone(),
-                waiting: Vec::new(),
-            });
+            desk.flights
+                .entry(question)
+                .or_default()
+                .push(Flight { request: request.clone(), waiting: Vec::new() });
             done
         };
         let (desk, clock, asked) = (self.desk.clone(), self.clock.clone(), request.clone());
@@ -254,10 +250,7 @@ mod tests {
 
     fn request(value: &'static str) -> GuestRequest {
         let sibling = GuestSibling {
-            dot: Dot {
-                actor: Actor::from_bytes([1; 16]),
-                counter: 1,
-            },
+            dot: Dot { actor: Actor::from_bytes([1; 16]), counter: 1 },
             version: Version::new(Some(Bytes::from_static(value.as_bytes())), "".into(), 1),
         };
         GuestRequest {

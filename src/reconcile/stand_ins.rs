@@ -97,9 +97,7 @@ impl Memory {
             let items = items.values().filter(lately);
             (*digest, items.map(|item| item.failure.clone()).collect())
         });
-        modules
-            .filter(|(_, items): &(_, Vec<_>)| !items.is_empty())
-            .collect()
+        modules.filter(|(_, items): &(_, Vec<_>)| !items.is_empty()).collect()
     }
 }
 
@@ -142,12 +140,7 @@ struct Open {
 impl StandIns {
     /// Asks other versions of the modules that these guests run.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
-        StandIns {
-            guests,
-            clock,
-            memory: Arc::default(),
-            remembers: Arc::default(),
-        }
+        StandIns { guests, clock, memory: Arc::default(), remembers: Arc::default() }
     }
 
     fn answered(&self, request: GuestRequest, reply: GuestReply, fuel: u64, done: Done) {
@@ -164,12 +157,7 @@ impl StandIns {
         if known.is_some_and(|is_regressed| !keeps_states || !is_regressed) {
             return done(reply, fuel);
         }
-        let open = Open {
-            request,
-            reply,
-            fuel,
-            done,
-        };
+        let open = Open { request, reply, fuel, done };
         self.ask_next(open, 0);
     }
 
@@ -189,10 +177,7 @@ impl StandIns {
         let answered = move |reply: GuestReply, fuel| {
             let mut open = open;
             open.fuel += fuel;
-            if !matches!(
-                reply,
-                GuestReply::Done { .. } | GuestReply::BadOperation { .. }
-            ) {
+            if !matches!(reply, GuestReply::Done { .. } | GuestReply::BadOperation { .. }) {
                 return this.ask_next(open, place + 1);
             }
             this.note(&open, true);

@@ -93,9 +93,7 @@ impl Trial {
     /// Does the same, but also folds a single sibling. A data type folds its own stored state in
     /// this way when a replica comes back, so it has to accept it.
     pub fn refold(&self, request: &GuestRequest) -> (GuestReply, GuestCost) {
-        self.measured(request, |call, loaded| {
-            self.fold(request, loaded, call, &request.siblings)
-        })
+        self.measured(request, |call, loaded| self.fold(request, loaded, call, &request.siblings))
     }
 
     /// The module's result for operations on an item that does not exist, one after the other.
@@ -104,10 +102,7 @@ impl Trial {
         request: &GuestRequest,
         operations: impl Iterator<Item = Bytes>,
     ) -> GuestReply {
-        let actor = Actor {
-            node: NodeId::of("a trial"),
-            epoch: Epoch(0),
-        };
+        let actor = Actor { node: NodeId::of("a trial"), epoch: Epoch(0) };
         let tried = self.measured(request, |call, loaded| {
             let mut state: Option<Bytes> = None;
             for (body, counter) in operations.zip(1..) {
@@ -118,9 +113,7 @@ impl Trial {
                     written_at_us: counter,
                     name: None,
                 };
-                let applied = self
-                    .sandbox
-                    .apply(loaded, call, state.as_deref(), &operation);
+                let applied = self.sandbox.apply(loaded, call, state.as_deref(), &operation);
                 state = Some(applied?);
             }
             self.render(request, loaded, state)
@@ -171,11 +164,9 @@ impl Trial {
         value: Option<Bytes>,
     ) -> Result<GuestReply, Failure> {
         let view: Option<View> = match &value {
-            Some(state) if loaded.kind().takes_operations() => Some(self.sandbox.render(
-                loaded,
-                state,
-                request.max_output_bytes,
-            )?),
+            Some(state) if loaded.kind().takes_operations() => {
+                Some(self.sandbox.render(loaded, state, request.max_output_bytes)?)
+            }
             _ => None,
         };
         Ok(GuestReply::Done { value, view })

@@ -136,16 +136,10 @@ fn look(dir: &Path) -> anyhow::Result<Found> {
         Machine::read_record(bytes)
             .with_context(|| format!("the membership record in {} cannot be used", dir.display()))
     });
-    let text = |name| {
-        records
-            .get(name)
-            .and_then(|bytes| std::str::from_utf8(bytes).ok())
-    };
+    let text = |name| records.get(name).and_then(|bytes| std::str::from_utf8(bytes).ok());
     Ok(Found {
         memory: memory.transpose()?,
-        lease: records
-            .get(LEASE_RECORD)
-            .and_then(|bytes| Lease::from_bytes(bytes)),
+        lease: records.get(LEASE_RECORD).and_then(|bytes| Lease::from_bytes(bytes)),
         apart: text(APART_RECORD).and_then(|text| serde_json::from_str(text).ok()),
         yields: text(YIELDS_RECORD).map(|text| text == YIELDS),
         place: text(PLACE_RECORD).map(str::to_owned),
@@ -163,20 +157,14 @@ impl Found {
         if self.apart.as_ref().is_some_and(is_done) {
             return Ok(false);
         }
-        let made = self
-            .memory
-            .as_mut()
-            .is_some_and(|memory| memory.set_apart(name));
+        let made = self.memory.as_mut().is_some_and(|memory| memory.set_apart(name));
         anyhow::ensure!(
             made,
             "--as-new-cluster {name} is for a copy of a node's directory, and this one has no \
              cluster in it; leave the option out, or check data_dir"
         );
         let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
-        self.apart = cluster.map(|cluster| Apart {
-            cluster,
-            name: name.to_owned(),
-        });
+        self.apart = cluster.map(|cluster| Apart { cluster, name: name.to_owned() });
         Ok(true)
     }
 
@@ -198,9 +186,7 @@ impl Found {
 
     fn is_apart(&self) -> bool {
         let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
-        self.apart
-            .as_ref()
-            .is_some_and(|apart| Some(apart.cluster) == cluster)
+        self.apart.as_ref().is_some_and(|apart| Some(apart.cluster) == cluster)
     }
 }
 
@@ -253,19 +239,12 @@ impl Admission {
 
     /// The node's identity, with these seeds.
     pub fn identity(&self, seeds: &[Address]) -> Identity {
-        Identity {
-            seeds: seeds.to_vec(),
-            ..self.identity.clone()
-        }
+        Identity { seeds: seeds.to_vec(), ..self.identity.clone() }
     }
 
     /// What the node tells other nodes that ask about it.
     pub fn presence(&self, entry: &Entry) -> Presence {
-        Presence {
-            life: self.life,
-            waits_for: None,
-            stays: entry.apart.is_some() || entry.is_own,
-        }
+        Presence { life: self.life, waits_for: None, stays: entry.apart.is_some() || entry.is_own }
     }
 
     fn applicant<'a>(
@@ -290,20 +269,14 @@ impl Admission {
     pub async fn admit(&mut self, listener: &Listener) -> anyhow::Result<Entry> {
         let dir = self.config.node.data_dir.clone();
         let mut found = tokio::task::spawn_blocking(move || look(&dir)).await??;
-        let moved = found
-            .place
-            .as_ref()
-            .is_some_and(|place| *place != found.here);
+        let moved = found.place.as_ref().is_some_and(|place| *place != found.here);
         self.life.moved = moved;
         self.keeps_strict |= found.was_full || found.has_only_copy();
         let mut is_new = false;
         if let Some(name) = self.config.node.as_new_cluster.clone() {
             is_new = found.set_apart(&name)?;
         }
-        let past = found
-            .memory
-            .as_ref()
-            .map(|memory| Past::of(memory, found.lease));
+        let past = found.memory.as_ref().map(|memory| Past::of(memory, found.lease));
         let gone = found.memory.clone().filter(|memory| {
             let is_removed = |past: &Past| past.status == Status::Removed;
             memory.node == self.identity.node && past.as_ref().is_some_and(is_removed)
@@ -327,11 +300,7 @@ impl Admission {
         let has_cluster = past.as_ref().is_some_and(|past| past.cluster.is_some());
         let has_seeds = seeds.iter().any(|seed| *seed != self.identity.address);
         let mut entry = Entry {
-            is_own: if has_cluster {
-                found.is_own()
-            } else {
-                !has_seeds
-            },
+            is_own: if has_cluster { found.is_own() } else { !has_seeds },
             memory: found.memory.take().filter(|_| is_new),
             seeds,
             behind: verdict == Verdict::Enter { behind: true },
@@ -356,11 +325,8 @@ impl Admission {
         gone: Option<Persisted>,
         listener: &Listener,
     ) -> anyhow::Result<WaitingRoom> {
-        let presence = Presence {
-            life: self.life,
-            waits_for,
-            stays: found.is_apart() || found.is_own(),
-        };
+        let presence =
+            Presence { life: self.life, waits_for, stays: found.is_apart() || found.is_own() };
         WaitingRoom::open(
             &self.identity,
             gone,
@@ -433,12 +399,8 @@ impl Admission {
             }
             Verdict::Renew { behind_us } => {
                 let dir = self.config.node.data_dir.clone();
-                let memory = tokio::task::spawn_blocking(move || look(&dir))
-                    .await??
-                    .memory;
-                let aside = self
-                    .set_aside(&format!("outdated-{:016x}", self.life.id))
-                    .await?;
+                let memory = tokio::task::spawn_blocking(move || look(&dir)).await??.memory;
+                let aside = self.set_aside(&format!("outdated-{:016x}", self.life.id)).await?;
                 if self.keeps_strict {
                     let (dir, aside) = (self.config.node.data_dir.clone(), aside.clone());
                     tokio::task::spawn_blocking(move || sqlite::take_strict_back(&dir, &aside))

@@ -108,25 +108,18 @@ impl Serving {
                 threads: Threads::Many(Some(runtime)),
             });
         }
-        let runtime = Builder::new_current_thread()
-            .thread_name(THREAD_NAME)
-            .enable_all()
-            .build()?;
+        let runtime =
+            Builder::new_current_thread().thread_name(THREAD_NAME).enable_all().build()?;
         let handle = runtime.handle().clone();
         let (until, ended) = oneshot::channel::<()>();
-        thread::Builder::new()
-            .name(THREAD_NAME.into())
-            .spawn(move || {
-                scheduling::apply(scheduling);
-                if runtime.block_on(ended).is_ok() {
-                    unreachable!("nobody sends anything");
-                }
-                runtime.shutdown_background();
-            })?;
-        Ok(Serving {
-            handle,
-            threads: Threads::One { _until: until },
-        })
+        thread::Builder::new().name(THREAD_NAME.into()).spawn(move || {
+            scheduling::apply(scheduling);
+            if runtime.block_on(ended).is_ok() {
+                unreachable!("nobody sends anything");
+            }
+            runtime.shutdown_background();
+        })?;
+        Ok(Serving { handle, threads: Threads::One { _until: until } })
     }
 
     /// Tasks that are spawned on this handle run on these threads.
@@ -163,10 +156,7 @@ pub async fn serve(
     // Where the system does not tell, accepting pauses when no descriptors are left.
     let count = max_files().map_or(MAX_CONNECTIONS, |files| room_with(files as usize));
     if count < MAX_CONNECTIONS {
-        tracing::info!(
-            connections = count,
-            "the limit on open files bounds connections"
-        );
+        tracing::info!(connections = count, "the limit on open files bounds connections");
     }
     let room = Arc::new(Semaphore::new(count));
     let doorstep = Arc::new(Semaphore::new(MAX_TURNED_AWAY));
@@ -275,9 +265,7 @@ async fn unless_told<T>(
         asked_by = Some(waker.clone());
         // Without this, a connection that has used up its turn would be put off without being
         // registered, and not ask again.
-        pin!(tokio::task::coop::unconstrained(told.as_mut()))
-            .poll(context)
-            .map(|()| None)
+        pin!(tokio::task::coop::unconstrained(told.as_mut())).poll(context).map(|()| None)
     })
     .await
 }
@@ -294,11 +282,7 @@ pub async fn attend<S>(
     S: AsyncRead + AsyncWrite + Dated + Unpin + Send + 'static,
 {
     let door = Door::new(api.gate().clone(), pulse);
-    let attended = Arc::new(Attended {
-        api,
-        stopping: stopped.clone(),
-        hand: door.hand.clone(),
-    });
+    let attended = Arc::new(Attended { api, stopping: stopped.clone(), hand: door.hand.clone() });
     let asked = attended.clone();
     let stream = Impatient::new(stream).with(door);
     // Peers prove the secret for this one connection.
@@ -320,9 +304,7 @@ pub async fn attend<S>(
             // A client that keeps its connection would not learn that it is to go to another node.
             let ends = is_late || *attended.stopping.borrow() || attended.api.sends_away();
             if ends && !stays {
-                response
-                    .headers_mut()
-                    .insert(CONNECTION, HeaderValue::from_static("close"));
+                response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             // A peer's connection does not wait at the gate of clients.
             attended.hand.is_peers.store(stays, Ordering::Relaxed);
@@ -330,11 +312,8 @@ pub async fn attend<S>(
             Ok::<_, Infallible>(response)
         }
     });
-    let connection = attended
-        .api
-        .connection()
-        .serve_connection(TokioIo::new(stream), service)
-        .with_upgrades();
+    let connection =
+        attended.api.connection().serve_connection(TokioIo::new(stream), service).with_upgrades();
     let mut connection = std::pin::pin!(connection);
     let ended = match unless_told(connection.as_mut(), &attended.stopping, &mut stopped).await {
         Some(ended) => ended,
@@ -360,9 +339,8 @@ async fn turn_away(stream: Stream, from: SocketAddr, api: Arc<Api>) {
         let api = api.clone();
         async move { Ok::<_, Infallible>(api.turn_away(request, Some(from)).await) }
     });
-    let connection = builder
-        .serve_connection(TokioIo::new(Impatient::new(stream)), service)
-        .with_upgrades();
+    let connection =
+        builder.serve_connection(TokioIo::new(Impatient::new(stream)), service).with_upgrades();
     match tokio::time::timeout(TURN_AWAY_TIMEOUT, connection).await {
         Ok(Ok(())) => {}
         Ok(Err(error)) => tracing::debug!(%error, "a connection ended early"),

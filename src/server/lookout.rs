@@ -61,10 +61,7 @@ fn clocks(view: &ClusterView) -> Vec<(&MemberView, i64)> {
 
 /// The present troubles, each with its log line.
 fn troubles(view: &ClusterView) -> BTreeMap<Trouble, String> {
-    let others = view
-        .members
-        .iter()
-        .filter(|member| member.node != view.node);
+    let others = view.members.iter().filter(|member| member.node != view.node);
     let silent: Vec<&MemberView> = others.clone().filter(|member| !member.up).collect();
     let mut found = BTreeMap::new();
     if !silent.is_empty() && silent.len() == others.count() {
@@ -102,10 +99,7 @@ impl Lookout {
     /// The lines to log: first of troubles that have begun, then of those that are over.
     fn look(&mut self, view: &ClusterView) -> (Vec<String>, Vec<String>) {
         let now = troubles(view);
-        let over = self
-            .told
-            .iter()
-            .filter(|trouble| !now.contains_key(trouble));
+        let over = self.told.iter().filter(|trouble| !now.contains_key(trouble));
         let over = over.map(Trouble::over).collect();
         self.told.retain(|trouble| now.contains_key(trouble));
         let mut begun = Vec::new();
@@ -202,11 +196,7 @@ mod tests {
     /// What is logged of a state that lasts, and when it is over.
     fn told(members: &[(&str, bool, i64)]) -> Vec<String> {
         let mut lookout = Lookout::default();
-        assert_eq!(
-            lookout.look(&view(members)),
-            Default::default(),
-            "too early"
-        );
+        assert_eq!(lookout.look(&view(members)), Default::default(), "too early");
         let (begun, over) = lookout.look(&view(members));
         assert!(over.is_empty(), "{over:?}");
         assert_eq!(lookout.look(&view(members)), Default::default(), "twice");
@@ -223,10 +213,7 @@ mod tests {
         let one = told(&[("a", true, 0), ("b", false, 0), ("c", true, 0)]);
         assert!(one.len() == 1 && one[0].contains("member b at"), "{one:?}");
         let alone = told(&[("a", true, 0), ("b", false, 0), ("c", false, 0)]);
-        assert!(
-            alone.len() == 1 && alone[0].contains("cut off"),
-            "{alone:?}"
-        );
+        assert!(alone.len() == 1 && alone[0].contains("cut off"), "{alone:?}");
         assert_eq!(told(&[("a", true, 0)]), [""; 0], "a cluster of one");
     }
 

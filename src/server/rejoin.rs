@@ -69,11 +69,7 @@ fn tables(then: &Catalog, now: &crate::node::Tables) -> Vec<Moved> {
         })
     };
     let then = then.resolve().into_values();
-    then.map(|was| Moved {
-        is: counterpart(&was),
-        was,
-    })
-    .collect()
+    then.map(|was| Moved { is: counterpart(&was), was }).collect()
 }
 
 async fn one(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
@@ -82,14 +78,9 @@ async fn one(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     }
     let options = Options::new(path, Dice::from_system().next_u64());
     let store = tokio::task::spawn_blocking(move || SqliteStore::open(options)).await??;
-    let record = store
-        .meta(MEMBERSHIP_RECORD)?
-        .context("it has no records")?;
+    let record = store.meta(MEMBERSHIP_RECORD)?.context("it has no records")?;
     let memory = Machine::read_record(&record)?;
-    let partitions = memory
-        .layouts
-        .last()
-        .map_or(0, |layout| layout.partitions());
+    let partitions = memory.layouts.last().map_or(0, |layout| layout.partitions());
     node.bring_along(&memory.catalog);
     let tables = tables(&memory.catalog, &node.tables());
     let (mut brought, mut stay) = (0_u64, 0_u64);
@@ -97,10 +88,7 @@ async fn one(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
         let from = store.clone();
         let rows = tokio::task::spawn_blocking(move || from.scan(partition)).await??;
         for (key, row) in rows {
-            let values = row
-                .set
-                .siblings()
-                .filter(|(_, version)| !version.is_tombstone());
+            let values = row.set.siblings().filter(|(_, version)| !version.is_tombstone());
             let moved = tables.iter().find(|moved| moved.was.id == key.table());
             for (_, version) in values {
                 let Some(value) = version.value.clone() else {

@@ -25,12 +25,8 @@ pub fn tables(config: &Config) -> ConfigTables {
     let (tables, named) = (config.tables.iter(), config.named.iter());
     ConfigTables {
         file: config.file.clone(),
-        tables: tables
-            .map(|(name, table)| (name.to_string(), table.clone()))
-            .collect(),
-        named: named
-            .map(|(name, settings)| (name.to_string(), settings.clone()))
-            .collect(),
+        tables: tables.map(|(name, table)| (name.to_string(), table.clone())).collect(),
+        named: named.map(|(name, settings)| (name.to_string(), settings.clone())).collect(),
     }
 }
 

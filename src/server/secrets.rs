@@ -58,9 +58,8 @@ impl NodeSecrets {
         };
         let authorities = tls.authorities.as_deref().map(Authorities::of_file);
         let authorities = authorities.transpose().context("tls.authorities")?;
-        let peer_tls = certificate
-            .is_some()
-            .then(|| PeerTls::new(authorities.clone(), tls.required));
+        let peer_tls =
+            certificate.is_some().then(|| PeerTls::new(authorities.clone(), tls.required));
         Ok(NodeSecrets {
             closure: Closure::new(access.mode(), secrets.clone()),
             config: config.clone(),
@@ -142,10 +141,7 @@ impl NodeSecrets {
     /// How this node is secured, as other nodes are told.
     pub fn posture(&self) -> Posture {
         let secrets = self.secrets.as_ref().map(|secrets| secrets.get().marks());
-        Posture {
-            mode: self.config.access.mode(),
-            secrets: secrets.unwrap_or_default(),
-        }
+        Posture { mode: self.config.access.mode(), secrets: secrets.unwrap_or_default() }
     }
 
     /// The certificate that is shown to clients and peers that connect with TLS.
@@ -164,13 +160,7 @@ impl NodeSecrets {
     /// The metrics of this module.
     pub fn families(&self, clock: &dyn Clock) -> Vec<Family> {
         let mut families = Vec::new();
-        let mut add = |name, help, samples| {
-            families.push(Family {
-                name,
-                help,
-                samples,
-            })
-        };
+        let mut add = |name, help, samples| families.push(Family { name, help, samples });
         let counter = |value| Samples::Counter(vec![(Vec::new(), value)]);
         if self.secrets.is_some() {
             let help = "Connections with peers that did not prove that they hold the secret";

@@ -189,9 +189,7 @@ fn tell_of_founding(config: &Config, node: &Node) {
 
 /// What a node remembers of its cluster. A store that lost items says so in it.
 fn remembered(store: &SqliteStore, entry: &Entry, dir: &Path) -> anyhow::Result<Option<Persisted>> {
-    let record = store
-        .meta(MEMBERSHIP_RECORD)
-        .context("the membership record cannot be read")?;
+    let record = store.meta(MEMBERSHIP_RECORD).context("the membership record cannot be read")?;
     let mut persisted = match &record {
         _ if entry.memory.is_some() => entry.memory.clone(),
         None => None,
@@ -244,9 +242,7 @@ async fn open_sandbox(config: &Config) -> anyhow::Result<Prepared> {
         let sandbox = Arc::new(Sandbox::new(limits, Some(compiled_dir))?);
         let registry = Arc::new(Registry::open(modules_dir, sandbox.clone())?);
         let modules = has_built_ins.then(|| registry.load_built_ins()).transpose();
-        let modules = modules
-            .context("a built-in reconciler")?
-            .unwrap_or_default();
+        let modules = modules.context("a built-in reconciler")?.unwrap_or_default();
         let workers = Arc::new(Workers::start(sandbox)?);
         anyhow::Ok((registry, workers, modules))
     });
@@ -272,10 +268,7 @@ async fn note_start(
         records.push((admission::APART_RECORD, serde_json::to_vec(apart)?));
     }
     if is_new {
-        records.push((
-            admission::BORN_RECORD,
-            format::NEWEST.to_string().into_bytes(),
-        ));
+        records.push((admission::BORN_RECORD, format::NEWEST.to_string().into_bytes()));
     }
     let stored = tokio::task::spawn_blocking(move || {
         let mut records = records.into_iter();
@@ -326,9 +319,7 @@ pub(super) async fn start(
         Box::new(move || dice.next_u64()),
     );
     machine.set_upkeep(reload::upkeep(config));
-    let kept = store
-        .strict()
-        .context("what the store keeps for strict tables")?;
+    let kept = store.strict().context("what the store keeps for strict tables")?;
     first.extend(machine.keep_strict(kept));
     note_start(store.clone(), machine.record(), entry, is_new).await?;
     load_modules(registry.clone(), wanted).await?;
@@ -346,9 +337,7 @@ pub(super) async fn start(
     node.set_posture(admission.secrets().posture());
     let transport = connect(config, admission, &node, &address, first);
     node.propose_built_ins(built_in).await?;
-    node.apply_config_tables(reload::tables(config))
-        .await
-        .context("the config file's tables")?;
+    node.apply_config_tables(reload::tables(config)).await.context("the config file's tables")?;
     if store.was_replaced() {
         tokio::spawn(tell_when_filled(node.clone(), store.clone()));
     }
@@ -357,13 +346,7 @@ pub(super) async fn start(
     tokio::spawn(lookout::watch(Arc::downgrade(&node), config.clone()));
     tokio::spawn(rejoin::all(node.clone(), data_dir));
     tokio::spawn(names::tend(Arc::downgrade(&node)));
-    Ok(Parts {
-        node,
-        store,
-        transport,
-        workers,
-        metrics,
-    })
+    Ok(Parts { node, store, transport, workers, metrics })
 }
 
 /// Connects a node to its peers, and carries out its first effects.

@@ -109,13 +109,8 @@ fn make_node(
     if !is_gone {
         machine.keep_out(Fault::Asking);
     }
-    let ports = Ports {
-        clock,
-        store,
-        guests: Arc::new(NoModules),
-        modules: Arc::new(NoModules),
-        metrics,
-    };
+    let ports =
+        Ports { clock, store, guests: Arc::new(NoModules), modules: Arc::new(NoModules), metrics };
     let node = Node::new(identity.name.clone(), machine, ports);
     (node, first)
 }
@@ -174,21 +169,9 @@ impl WaitingRoom {
             // A dropped sender means the same as a message from it.
             let _gone = closed.await;
         };
-        let accepting = tokio::spawn(connections::serve(
-            acceptor,
-            api,
-            secrets.clone(),
-            stopped,
-            closed,
-        ));
-        Ok(WaitingRoom {
-            node,
-            transport,
-            peers,
-            accepting,
-            close,
-            stop,
-        })
+        let accepting =
+            tokio::spawn(connections::serve(acceptor, api, secrets.clone(), stopped, closed));
+        Ok(WaitingRoom { node, transport, peers, accepting, close, stop })
     }
 
     /// Lets the node say that it waits for this reason.

@@ -120,11 +120,7 @@ impl Backup {
             what,
         };
         let Some(whole) = self.whole else {
-            return Err(violation(
-                world,
-                None,
-                "no backup comes to its end".to_owned(),
-            ));
+            return Err(violation(world, None, "no backup comes to its end".to_owned()));
         };
         if !make_table(world) {
             return Err(violation(world, None, "no table can be made".to_owned()));
@@ -153,10 +149,8 @@ impl Backup {
             };
             if !is_same {
                 let name = history.name();
-                let what = format!(
-                    "{name} was restored as {told:?}, and kept as {:?}",
-                    whole.get(key)
-                );
+                let what =
+                    format!("{name} was restored as {told:?}, and kept as {:?}", whole.get(key));
                 return Err(violation(world, Some(key), what));
             }
         }
@@ -168,10 +162,7 @@ impl Backup {
 fn make_table(world: &mut World) -> bool {
     let change = CatalogChange::SetTable {
         name: RESTORED.into(),
-        definition: TableDefinition {
-            restoring: Some(RUN.into()),
-            ..TableDefinition::default()
-        },
+        definition: TableDefinition { restoring: Some(RUN.into()), ..TableDefinition::default() },
         seen: None,
     };
     let node = world.members()[0];
@@ -217,12 +208,7 @@ mod tests {
             plan.expires = false;
             // The ledger does not say which of two attempts a backup finds.
             plan.sends_late = false;
-            assert_eq!(
-                play(seed, plan).violation,
-                None,
-                "seed {seed}, {}",
-                plan.faults
-            );
+            assert_eq!(play(seed, plan).violation, None, "seed {seed}, {}", plan.faults);
         }
     }
 }

@@ -154,10 +154,7 @@ impl Follower {
             return Err(violation(world, None, what));
         }
         world.coverage.record(Check::ChangeFeed);
-        for history in items
-            .iter()
-            .filter(|history| history.table.name == self.table)
-        {
+        for history in items.iter().filter(|history| history.table.name == self.table) {
             let owner = world.preference(self.table, &history.key)[0];
             let node = (0..world.len()).find(|node| world.node_id(*node) == owner);
             let set = world.stored(node.unwrap_or_default(), self.table, &history.key);
@@ -193,11 +190,7 @@ impl Follower {
         // The owners find out that they are the same, and the reader goes on from there.
         world.run(3 * upkeep.exchange_interval_ms);
         self.catch_up(world);
-        let followed = self
-            .cursor
-            .iter()
-            .flat_map(|cursor| &cursor.followed)
-            .next();
+        let followed = self.cursor.iter().flat_map(|cursor| &cursor.followed).next();
         let followed = followed.map(|followed| followed.node);
         let node = (0..world.len()).find(|node| Some(world.node_id(*node)) == followed);
         let Some(node) = node.filter(|node| world.is_up(*node)) else {
@@ -232,8 +225,7 @@ fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
         let mut writers = other.iter().filter(|(actor, _)| !is_key(*actor));
         writers.all(|(actor, theirs)| {
             let dots = (1..=theirs.highest()).map(|counter| Dot { actor, counter });
-            dots.filter(|dot| other.covers(*dot))
-                .all(|dot| one.covers(dot))
+            dots.filter(|dot| other.covers(*dot)).all(|dot| one.covers(dot))
         })
     };
     covers(seen, stored.context()) && !covers(stored.context(), seen)

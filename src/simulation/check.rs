@@ -78,9 +78,8 @@ pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violatio
         background_percent: DEFAULT_BACKGROUND_PERCENT,
         ..upkeep
     });
-    let agreed = world.run_until(AGREES_WITHIN_MS, |world| {
-        world.is_settled() && world.disagreement().is_none()
-    });
+    let agreed = world
+        .run_until(AGREES_WITHIN_MS, |world| world.is_settled() && world.disagreement().is_none());
     if !agreed {
         let why = world.disagreement();
         let what = format!("the replicas do not agree: {}", why.unwrap_or_default());
@@ -110,19 +109,14 @@ pub(super) fn name_difference(run: &Run, mut violation: Violation) -> Violation 
 fn read_all(run: &mut Run, item: usize, node: usize) -> Result<SiblingSet, Violation> {
     let history = &run.items[item];
     let n = history.table.n.min(run.world.members().len() as u32);
-    let id = run
-        .world
-        .ask(node, history.table.name, &history.key, |request| {
-            ItemRequest {
-                ask: Ask::Get { raw: true },
-                r: n,
-                strict: true,
-                timeout_ms: 10_000,
-                ..request
-            }
-        });
-    run.world
-        .run_until(11_000, |world| world.responses.contains_key(&id));
+    let id = run.world.ask(node, history.table.name, &history.key, |request| ItemRequest {
+        ask: Ask::Get { raw: true },
+        r: n,
+        strict: true,
+        timeout_ms: 10_000,
+        ..request
+    });
+    run.world.run_until(11_000, |world| world.responses.contains_key(&id));
     run.world.run(REPAIRS_WITHIN_MS);
     match run.world.responses.remove(&id) {
         Some(Response::Siblings { set, .. }) => Ok(set),
@@ -165,11 +159,7 @@ fn check_replicas(run: &Run, item: usize, set: &SiblingSet) -> Result<(), Violat
     for node in run.world.members() {
         let stored = run.world.stored(node, history.table.name, &history.key);
         let is_primary = preference[..n].contains(&run.world.node_id(node));
-        let expected = if is_primary {
-            set.clone()
-        } else {
-            SiblingSet::new()
-        };
+        let expected = if is_primary { set.clone() } else { SiblingSet::new() };
         if stored != expected {
             let name = history.name();
             let what = format!("{name} on n{node} is {stored:?}, not {expected:?}");
@@ -384,14 +374,10 @@ fn check_lines(history: &History, set: &SiblingSet) -> Checked {
 fn check_counter(run: &mut Run, item: usize) -> Checked {
     let node = some_member(run, 0);
     let history = &run.items[item];
-    let id = run
-        .world
-        .ask(node, history.table.name, &history.key, |request| {
-            ItemRequest {
-                ask: Ask::Get { raw: false },
-                ..request
-            }
-        });
+    let id = run.world.ask(node, history.table.name, &history.key, |request| ItemRequest {
+        ask: Ask::Get { raw: false },
+        ..request
+    });
     run.world.run(1_500);
     let (least, most) = (history.sum + history.less, history.sum + history.more);
     let shown = match run.world.responses.remove(&id) {
@@ -401,14 +387,12 @@ fn check_counter(run: &mut Run, item: usize) -> Checked {
     };
     match shown {
         None => Err((0, "a counter of a healed cluster has no value".to_owned())),
-        Some(shown) if shown < least => Err((
-            1,
-            format!("the counter shows {shown}, at least {least} were added"),
-        )),
-        Some(shown) if shown > most => Err((
-            4,
-            format!("the counter shows {shown}, at most {most} were added"),
-        )),
+        Some(shown) if shown < least => {
+            Err((1, format!("the counter shows {shown}, at least {least} were added")))
+        }
+        Some(shown) if shown > most => {
+            Err((4, format!("the counter shows {shown}, at most {most} were added")))
+        }
         Some(_) => Ok(()),
     }
 }
@@ -486,10 +470,7 @@ pub(super) fn on_absent(
         return;
     }
     world.coverage.record(Check::AbsentReads);
-    let known = history
-        .strict
-        .iter()
-        .find(|promised| promised.w == n && promised.at_ms < asked_ms);
+    let known = history.strict.iter().find(|promised| promised.w == n && promised.at_ms < asked_ms);
     if let Some(promised) = known {
         let at_ms = promised.at_ms;
         world.violated(8, Some(&history.item), || {

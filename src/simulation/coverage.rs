@@ -185,9 +185,7 @@ impl Coverage {
 
 /// Formats counts as `name 3, other 0`, or as `none` if there are no counts.
 pub fn format_counts(counts: impl Iterator<Item = (&'static str, u64)>) -> String {
-    let counts: Vec<String> = counts
-        .map(|(name, count)| format!("{name} {count}"))
-        .collect();
+    let counts: Vec<String> = counts.map(|(name, count)| format!("{name} {count}")).collect();
     if counts.is_empty() {
         return "none".to_owned();
     }

@@ -57,9 +57,7 @@ impl Detection {
         let mut sorted = times_ms.to_vec();
         sorted.sort_unstable();
         let last = sorted.len().checked_sub(1)?;
-        sorted
-            .get((sorted.len() * percent / 100).min(last))
-            .copied()
+        sorted.get((sorted.len() * percent / 100).min(last)).copied()
     }
 }
 
@@ -89,11 +87,8 @@ impl World {
         let Some(machine) = &self.nodes[observer].machine else {
             return;
         };
-        let opinions: Vec<bool> = self
-            .nodes
-            .iter()
-            .map(|other| machine.is_up(other.identity.node))
-            .collect();
+        let opinions: Vec<bool> =
+            self.nodes.iter().map(|other| machine.is_up(other.identity.node)).collect();
         for (peer, is_up) in opinions.into_iter().enumerate() {
             let before = self.detection.opinions.insert((observer, peer), is_up);
             if before == Some(true) && !is_up {
@@ -147,8 +142,6 @@ impl World {
 
     /// A node that starts has no opinions.
     pub(super) fn forget_opinions(&mut self, observer: usize) {
-        self.detection
-            .opinions
-            .retain(|(other, _), _| *other != observer);
+        self.detection.opinions.retain(|(other, _), _| *other != observer);
     }
 }

@@ -118,9 +118,7 @@ impl Disk {
             left.take_file(STRICT_FILE, &self.store.snapshot());
             self.store.restore(left);
         }
-        self.store
-            .renew_incarnation(incarnation)
-            .expect("memory does not fail");
+        self.store.renew_incarnation(incarnation).expect("memory does not fail");
     }
 
     /// Replaces the files of strict tables by those of another store.
@@ -158,9 +156,9 @@ impl Disk {
             | StoreRequest::ForgetDamaged { partition, .. }
             | StoreRequest::CountHintsOf { partition }
             | StoreRequest::Derive { partition, .. } => file_of(*partition),
-            StoreRequest::DropHints { hints } => hints
-                .first()
-                .map_or(0, |(_, partition, ..)| file_of(*partition)),
+            StoreRequest::DropHints { hints } => {
+                hints.first().map_or(0, |(_, partition, ..)| file_of(*partition))
+            }
             StoreRequest::Strict(_) => STRICT_FILE,
             _ => 0,
         }
@@ -177,10 +175,7 @@ impl Disk {
             }
         }
         let file = *files.get((choice % files.len().max(1) as u64) as usize)?;
-        let place = self
-            .queue
-            .iter()
-            .position(|(_, request)| Disk::file_of(request) == file)?;
+        let place = self.queue.iter().position(|(_, request)| Disk::file_of(request) == file)?;
         self.queue.remove(place)
     }
 }
@@ -214,12 +209,7 @@ impl World {
                 | StrictRequest::Damaged { .. }
                 | StrictRequest::List { .. }
                 | StrictRequest::Changes { .. },
-            ) => Event::ReadNow {
-                node,
-                life,
-                job,
-                request: Box::new(request),
-            },
+            ) => Event::ReadNow { node, life, job, request: Box::new(request) },
             change => {
                 self.nodes[node].disk.queue.push_back((job, change));
                 Event::Commit { node, life }
@@ -233,10 +223,8 @@ impl World {
         let choice = self.dice.next_u64();
         if let Some((job, request)) = self.nodes[node].disk.next(choice) {
             // These requests take their turn among the changes, but change nothing.
-            let looks = matches!(
-                request,
-                StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. }
-            );
+            let looks =
+                matches!(request, StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. });
             let record = match &request {
                 StoreRequest::PutMeta { name, .. } => Some(*name),
                 _ => None,
@@ -293,9 +281,7 @@ impl World {
         for (_, request) in waiting {
             let file = Disk::file_of(&request);
             // Usually few changes wait: half of the time, a file keeps all of them.
-            let durable = left
-                .entry(file)
-                .or_insert_with(|| self.below(4) * self.below(4));
+            let durable = left.entry(file).or_insert_with(|| self.below(4) * self.below(4));
             if *durable == 0 {
                 if let StoreRequest::Update { partition, key, .. } = &request
                     && broken(Variant::RowInTwoBatches)
@@ -332,15 +318,7 @@ impl World {
         let at_ms = (self.now_ms + in_ms).max(self.nodes[node].disk.answered_ms);
         let life = self.nodes[node].life;
         self.nodes[node].disk.answered_ms = at_ms;
-        self.plan(
-            at_ms - self.now_ms,
-            Event::Stored {
-                node,
-                life,
-                job,
-                reply: Box::new(reply),
-            },
-        );
+        self.plan(at_ms - self.now_ms, Event::Stored { node, life, job, reply: Box::new(reply) });
     }
 
     /// The store makes a change. Every dot that comes with it is noted.
@@ -351,13 +329,7 @@ impl World {
             let incarnation = self.nodes[node].disk.store.incarnation();
             self.audit.record_log_start(incarnation, retention.now_us);
         }
-        let StoreRequest::Update {
-            partition,
-            key,
-            mutation,
-            ..
-        } = &request
-        else {
+        let StoreRequest::Update { partition, key, mutation, .. } = &request else {
             return ask_now(&*self.nodes[node].disk.store, request);
         };
         let (file, key) = (file_of(*partition), key.clone());
@@ -369,14 +341,10 @@ impl World {
             Mutation::Write { draft, .. } => seen_us = Some(draft.client.newest_us()),
             Mutation::Sync { set, .. }
             | Mutation::Mend { set, .. }
-            | Mutation::Replace {
-                row: crate::protocol::replica::Row { set, .. },
-                ..
+            | Mutation::Replace { row: crate::protocol::replica::Row { set, .. }, .. }
+            | Mutation::Join { made: crate::protocol::replica::Row { set, .. }, .. } => {
+                brought.extend(values(set))
             }
-            | Mutation::Join {
-                made: crate::protocol::replica::Row { set, .. },
-                ..
-            } => brought.extend(values(set)),
         }
         // An owner that missed the order to reap gives the rest of an item back in an exchange.
         let is_rest = matches!(mutation, Mutation::Mend { set, .. } if set.is_absent());
@@ -395,10 +363,7 @@ impl World {
                         ledger.stored(node, self.now_ms, &key, &written.delta);
                     }
                     // The version of a write that is repeated may be gone.
-                    let own = written
-                        .delta
-                        .siblings()
-                        .find(|(dot, _)| *dot == written.dot);
+                    let own = written.delta.siblings().find(|(dot, _)| *dot == written.dot);
                     if own.is_some_and(|(_, it)| Some(it.written_at_us) <= seen_us) {
                         self.violated(3, Some(&key), || {
                             "a write is not later than what it saw".to_owned()
@@ -417,9 +382,7 @@ impl World {
                 | Outcome::Conflict(_) => brought.clear(),
             }
             let name = self.name(node);
-            self.tell(Some(&key), || {
-                format!("{name} stores: {}", super::trace::outcome(outcome))
-            });
+            self.tell(Some(&key), || format!("{name} stores: {}", super::trace::outcome(outcome)));
             for (dot, value) in brought {
                 self.coverage.record(Check::UniqueDots);
                 let known = self.minted.entry(dot).or_insert_with(|| value.clone());
@@ -457,14 +420,8 @@ fn values(set: &SiblingSet) -> impl Iterator<Item = (Dot, Option<Bytes>)> + '_ {
 pub(super) fn ask_now(store: &dyn Store, request: StoreRequest) -> Result<StoreReply, StoreError> {
     let slot = Arc::new(Mutex::new(None));
     let place = slot.clone();
-    store.submit(
-        request,
-        Box::new(move |reply| *place.lock().expect("no panic") = Some(reply)),
-    );
-    slot.lock()
-        .expect("no panic")
-        .take()
-        .expect("memory answers at once")
+    store.submit(request, Box::new(move |reply| *place.lock().expect("no panic") = Some(reply)));
+    slot.lock().expect("no panic").take().expect("memory answers at once")
 }
 
 /// A store's state of an item; an error when its row cannot be read.

@@ -71,14 +71,12 @@ impl World {
 impl Write {
     /// Whether the write certainly exists at this time, by any clock that is nearly right.
     pub(super) fn lasts(&self, now_ms: u64) -> bool {
-        self.ends_ms
-            .is_none_or(|ends_ms| ends_ms > now_ms + CLOSE_MS)
+        self.ends_ms.is_none_or(|ends_ms| ends_ms > now_ms + CLOSE_MS)
     }
 
     /// Whether the write has certainly ended.
     fn is_over(&self, now_ms: u64) -> bool {
-        self.ends_ms
-            .is_some_and(|ends_ms| ends_ms + CLOSE_MS < now_ms)
+        self.ends_ms.is_some_and(|ends_ms| ends_ms + CLOSE_MS < now_ms)
     }
 }
 
@@ -166,11 +164,7 @@ pub(super) fn wait_removed(world: &mut World, items: &[History]) -> Result<(), V
                 let set = world.stored(node, history.table.name, &history.key);
                 format!("n{node} {set:?}")
             });
-            format!(
-                "{}: {}",
-                history.name(),
-                sets.collect::<Vec<_>>().join(", ")
-            )
+            format!("{}: {}", history.name(), sets.collect::<Vec<_>>().join(", "))
         })
     };
     let item = place.map(|place| items[place].item.clone());
@@ -224,8 +218,8 @@ mod tests {
                 sessions += 1;
                 let key = format!("session {sessions}");
                 let ends_us = end_us(Some(world.now_ms + SESSION_MS));
-                let id = world.ask(sessions % 3, RAW_TABLE, key.as_bytes(), |request| {
-                    ItemRequest {
+                let id =
+                    world.ask(sessions % 3, RAW_TABLE, key.as_bytes(), |request| ItemRequest {
                         ask: Ask::Put {
                             client: Context::new(),
                             value: Bytes::from_static(b"alice"),
@@ -235,8 +229,7 @@ mod tests {
                         ends_us: Some(ends_us),
                         timeout_ms: 10_000,
                         ..request
-                    }
-                });
+                    });
                 world.run(EVERY_MS);
                 let told = world.responses.remove(&id);
                 assert!(matches!(told, Some(Response::Written { .. })), "{told:?}");

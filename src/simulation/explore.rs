@@ -80,12 +80,7 @@ pub fn play(seed: u64, plan: SimulationPlan) -> Played {
             run.play();
             check(run)
         }
-        Err(what) => Err(Violation {
-            invariant: 0,
-            item: None,
-            at_ms: 0,
-            what,
-        }),
+        Err(what) => Err(Violation { invariant: 0, item: None, at_ms: 0, what }),
     }));
     let violation = match outcome {
         Ok(Ok(())) => None,
@@ -98,10 +93,7 @@ pub fn play(seed: u64, plan: SimulationPlan) -> Played {
         }),
     };
     let Some(run) = run else {
-        return Played {
-            violation,
-            ..Played::default()
-        };
+        return Played { violation, ..Played::default() };
     };
     let story = match &violation {
         Some(violation) => run.world.story(violation.item.as_ref()),
@@ -147,29 +139,20 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
     };
     let mut least = plan;
     // The first violation ends a run, so the run needs no more time than that.
-    let shorter = SimulationPlan {
-        lasts_ms: plan.lasts_ms.min(violation.at_ms),
-        ..plan
-    };
+    let shorter = SimulationPlan { lasts_ms: plan.lasts_ms.min(violation.at_ms), ..plan };
     if fails(shorter) {
         least = shorter;
     }
     for _ in 0..2 {
         for kind in least.faults.kinds() {
-            let fewer = SimulationPlan {
-                faults: least.faults.without(kind),
-                ..least
-            };
+            let fewer = SimulationPlan { faults: least.faults.without(kind), ..least };
             if fails(fewer) {
                 least = fewer;
             }
         }
         let mut step_ms = least.lasts_ms / 2;
         while step_ms > 0 && step_ms >= plan.lasts_ms / 64 {
-            let shorter = SimulationPlan {
-                lasts_ms: least.lasts_ms - step_ms,
-                ..least
-            };
+            let shorter = SimulationPlan { lasts_ms: least.lasts_ms - step_ms, ..least };
             if fails(shorter) {
                 least = shorter;
             }

@@ -98,10 +98,7 @@ impl Nemesis {
                     false => 0,
                 };
                 let drift_ppm = nemesis.below(u64::from(MAX_DRIFT_PPM) + 1) as u32;
-                world.nodes[node].clock = NodeClock {
-                    offset_us,
-                    drift_ppm,
-                };
+                world.nodes[node].clock = NodeClock { offset_us, drift_ppm };
                 nemesis.count(FaultKind::ClockDrift);
             }
         }
@@ -240,10 +237,8 @@ impl Nemesis {
                 if doomed.is_some_and(|doom| doom.torn) {
                     world.nodes[node].disk.slowness = 1;
                 }
-                let returns = matches!(
-                    world.nodes[node].standing,
-                    Standing::Member | Standing::Leaving
-                );
+                let returns =
+                    matches!(world.nodes[node].standing, Standing::Member | Standing::Leaving);
                 if returns && !world.is_up(node) {
                     world.start(node);
                 }

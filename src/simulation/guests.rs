@@ -33,19 +33,13 @@ pub(super) struct Scene {
 impl Scene {
     /// The usual scene, in which some tables keep their changes.
     pub fn followed() -> Self {
-        Scene {
-            tables: Rc::new(propose_followed_tables),
-            ledger: None,
-        }
+        Scene { tables: Rc::new(propose_followed_tables), ledger: None }
     }
 }
 
 impl Default for Scene {
     fn default() -> Self {
-        Scene {
-            tables: Rc::new(propose_tables),
-            ledger: None,
-        }
+        Scene { tables: Rc::new(propose_tables), ledger: None }
     }
 }
 
@@ -62,14 +56,6 @@ impl World {
             Modules::Missing => GuestReply::Missing,
         };
         let in_ms = self.below(5) * self.slowness(node);
-        self.plan(
-            in_ms,
-            Event::Guest {
-                node,
-                life,
-                job,
-                reply,
-            },
-        );
+        self.plan(in_ms, Event::Guest { node, life, job, reply });
     }
 }

@@ -155,10 +155,7 @@ impl History {
     pub fn seen_in(&self, set: &SiblingSet) -> Seen {
         let mut seen = Seen::default();
         for (_, version) in set.siblings() {
-            let number = version
-                .value
-                .as_ref()
-                .and_then(|value| self.write_of(value));
+            let number = version.value.as_ref().and_then(|value| self.write_of(value));
             if let Some(number) = number {
                 seen.insert(number);
                 seen.join(&self.writes[number].seen);
@@ -176,10 +173,8 @@ impl History {
     pub fn on_addition(&mut self, amount: i64, twice: Option<u64>, is_added: bool) {
         match twice {
             Some(operation) => {
-                let known = self.twice.entry(operation).or_insert(Twice {
-                    amount,
-                    is_added: false,
-                });
+                let known =
+                    self.twice.entry(operation).or_insert(Twice { amount, is_added: false });
                 known.is_added |= is_added;
             }
             None if is_added => self.sum += amount,

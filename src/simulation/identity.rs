@@ -39,11 +39,7 @@ impl World {
         let is_cut = self.network.is_broken(from, target) || self.network.is_broken(target, from);
         let Some(machine) = &sim.machine else {
             let is_silent = is_cut || sim.end.is_some_and(|end| end.silent);
-            return if is_silent {
-                Reply::Silent
-            } else {
-                Reply::Nobody
-            };
+            return if is_silent { Reply::Silent } else { Reply::Nobody };
         };
         if is_cut || sim.paused.is_some() {
             return Reply::Silent;
@@ -222,10 +218,7 @@ impl World {
         self.nodes[twin].disk.store.restore(copy);
         self.nodes[twin].standing = Standing::Twin;
         let identity = self.nodes[of].identity.clone();
-        self.nodes[twin].identity = Identity {
-            address: address(twin),
-            ..identity
-        };
+        self.nodes[twin].identity = Identity { address: address(twin), ..identity };
         self.trouble_all();
         self.start(twin);
     }
@@ -234,11 +227,8 @@ impl World {
     pub(super) fn start_misnamed(&mut self, node: usize) {
         let own = self.nodes[node].identity.clone();
         let before = self.nodes[node].disk.store.snapshot();
-        self.nodes[node].identity = Identity {
-            name: "typo".into(),
-            node: NodeId::of("typo"),
-            ..own.clone()
-        };
+        self.nodes[node].identity =
+            Identity { name: "typo".into(), node: NodeId::of("typo"), ..own.clone() };
         self.start(node);
         if self.is_up(node) {
             // This is long enough for its store to be written.
@@ -268,11 +258,8 @@ mod tests {
     /// Returns a cluster in which only n0 has an acknowledged write. Its reads fail, so that it
     /// cannot replicate the write.
     fn cluster_with_unreplicated_write() -> World {
-        let settings = Settings {
-            upkeep: HECTIC_UPKEEP,
-            mixes_releases: false,
-            ..Settings::quiet(3)
-        };
+        let settings =
+            Settings { upkeep: HECTIC_UPKEEP, mixes_releases: false, ..Settings::quiet(3) };
         let mut world = World::new(1, settings);
         assert!(world.run_until(60_000, World::is_settled));
         world.cut(0, 1);

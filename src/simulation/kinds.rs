@@ -143,9 +143,7 @@ impl FaultSet {
     pub const NONE: FaultSet = FaultSet(0);
 
     pub fn of(kinds: &[FaultKind]) -> Self {
-        kinds
-            .iter()
-            .fold(FaultSet::NONE, |set, kind| set.with(*kind))
+        kinds.iter().fold(FaultSet::NONE, |set, kind| set.with(*kind))
     }
 
     pub fn with(self, kind: FaultKind) -> Self {
@@ -165,9 +163,7 @@ impl FaultSet {
     }
 
     pub fn kinds(self) -> impl Iterator<Item = FaultKind> {
-        FaultKind::ALL
-            .into_iter()
-            .filter(move |kind| self.has(*kind))
+        FaultKind::ALL.into_iter().filter(move |kind| self.has(*kind))
     }
 }
 
@@ -194,15 +190,9 @@ impl FromStr for FaultSet {
             return Ok(FaultSet::NONE);
         }
         let mut set = FaultSet::NONE;
-        for name in text
-            .split(',')
-            .map(str::trim)
-            .filter(|name| !name.is_empty())
-        {
+        for name in text.split(',').map(str::trim).filter(|name| !name.is_empty()) {
             let kind = FaultKind::ALL.into_iter().find(|kind| kind.name() == name);
-            set = set.with(kind.ok_or_else(|| UnknownFault {
-                name: name.to_owned(),
-            })?);
+            set = set.with(kind.ok_or_else(|| UnknownFault { name: name.to_owned() })?);
         }
         Ok(set)
     }

@@ -358,8 +358,7 @@ impl World {
 
     fn plan(&mut self, in_ms: u64, event: Event) {
         self.planned += 1;
-        self.events
-            .insert((self.now_ms + in_ms, self.planned), event);
+        self.events.insert((self.now_ms + in_ms, self.planned), event);
     }
 
     /// An invariant does not hold. Only the first violation counts, because others follow from it.
@@ -367,12 +366,8 @@ impl World {
         if self.violation.is_none() {
             let what = what();
             self.tell(item, || format!("VIOLATED: {what}"));
-            self.violation = Some(Violation {
-                invariant,
-                item: item.cloned(),
-                at_ms: self.now_ms,
-                what,
-            });
+            self.violation =
+                Some(Violation { invariant, item: item.cloned(), at_ms: self.now_ms, what });
         }
     }
 
@@ -410,11 +405,8 @@ impl World {
         // Each start may be an upgrade or a downgrade: a third of all lives speak like 0.1, so that
         // every cluster has mixed releases at some time.
         let is_first = (node as u64 + sim.life).is_multiple_of(3);
-        sim.identity.wire_version = if self.settings.mixes_releases && is_first {
-            format::FIRST
-        } else {
-            format::NEWEST
-        };
+        sim.identity.wire_version =
+            if self.settings.mixes_releases && is_first { format::FIRST } else { format::NEWEST };
         let life = sim.life;
         let mut dice = Dice::from_seed(seed);
         let (mut machine, mut effects) = Machine::new(
@@ -505,10 +497,7 @@ impl World {
     fn start_all(&mut self) {
         for node in 0..self.nodes.len() {
             self.nodes[node].doomed = None;
-            let returns = matches!(
-                self.nodes[node].standing,
-                Standing::Member | Standing::Leaving
-            );
+            let returns = matches!(self.nodes[node].standing, Standing::Member | Standing::Leaving);
             if returns && !self.is_up(node) {
                 self.start(node);
             }
@@ -527,11 +516,7 @@ impl World {
 
     /// The name of a node for people.
     fn name(&self, node: usize) -> String {
-        if self.tracer.is_some() {
-            format!("n{node}")
-        } else {
-            String::new()
-        }
+        if self.tracer.is_some() { format!("n{node}") } else { String::new() }
     }
 
     /// Whether the world is empty; it never is.

@@ -147,10 +147,7 @@ pub(super) fn on_page(
         shown += times;
         if times > usize::from(is_covered) {
             world.violated(3, Some(&history.item), || {
-                format!(
-                    "a list that goes on from {:?} shows it {times} times",
-                    ask.place
-                )
+                format!("a list that goes on from {:?} shows it {times} times", ask.place)
             });
         }
         match item.map(|item| &item.response) {
@@ -194,10 +191,7 @@ pub(super) fn on_page(
 fn replaced_by(history: &History, write: usize, set: &SiblingSet) -> Option<usize> {
     let is_shown = |write: usize| {
         let value = history.writes[write].value.as_ref();
-        value.is_some()
-            && set
-                .siblings()
-                .any(|(_, version)| version.value.as_ref() == value)
+        value.is_some() && set.siblings().any(|(_, version)| version.value.as_ref() == value)
     };
     let seen = &history.writes[write].seen;
     (0..history.writes.len()).find(|write| seen.contains(*write) && is_shown(*write))
@@ -209,9 +203,7 @@ fn untouched(history: &History, writes: Vec<usize>) -> Option<usize> {
         let mut writes = history.writes.iter();
         writes.any(|other| other.seen.contains(write))
     };
-    writes
-        .into_iter()
-        .find(|write| history.writes[*write].value.is_some() && !is_touched(*write))
+    writes.into_iter().find(|write| history.writes[*write].value.is_some() && !is_touched(*write))
 }
 
 /// The writes that a strict read by `r` must find.

@@ -168,11 +168,8 @@ impl World {
                 || machine.writing_rings().len() != 1
                 || !machine.membership().is_filled()
             {
-                let written: Vec<u64> = machine
-                    .writing_rings()
-                    .iter()
-                    .map(|ring| ring.layout().version())
-                    .collect();
+                let written: Vec<u64> =
+                    machine.writing_rings().iter().map(|ring| ring.layout().version()).collect();
                 let of = |member: &crate::protocol::membership::Member| {
                     (
                         member.name.clone(),
@@ -221,10 +218,8 @@ impl World {
     /// and no node has rows that do not belong there.
     pub fn disagreement(&self) -> Option<String> {
         let members = self.members();
-        let machines: Vec<(usize, &Machine)> = members
-            .iter()
-            .filter_map(|&node| Some((node, self.machine(node)?)))
-            .collect();
+        let machines: Vec<(usize, &Machine)> =
+            members.iter().filter_map(|&node| Some((node, self.machine(node)?))).collect();
         for (node, machine) in &machines {
             if !machine.trees().all_known() {
                 return Some(format!("n{node} has not made its trees"));

@@ -207,15 +207,9 @@ impl stateright::Model for Model {
     fn properties(&self) -> Vec<Property<Self>> {
         let mut properties = vec![
             Property::always(MINTED_ONCE, |_, state: &State| !state.ghost.minted_twice),
-            Property::always(NOTHING_LOST, |_, state: &State| {
-                state.verdict().nothing_lost
-            }),
-            Property::always(NOTHING_BACK, |_, state: &State| {
-                state.verdict().nothing_back
-            }),
-            Property::always(SAME_HEARD_SAME_HELD, |_, state: &State| {
-                state.verdict().same_held
-            }),
+            Property::always(NOTHING_LOST, |_, state: &State| state.verdict().nothing_lost),
+            Property::always(NOTHING_BACK, |_, state: &State| state.verdict().nothing_back),
+            Property::always(SAME_HEARD_SAME_HELD, |_, state: &State| state.verdict().same_held),
             Property::always(COVERS_WHAT_WAS_SEEN, |_, state: &State| {
                 state.verdict().covers_what_was_seen
             }),
@@ -258,10 +252,8 @@ impl State {
         let joined = self.joined(0..NODES);
         let writes = &self.ghost.writes;
         let places = 0..writes.len();
-        let lives: Vec<bool> = writes
-            .iter()
-            .map(|write| joined.siblings().any(|(dot, _)| dot == write.dot))
-            .collect();
+        let lives: Vec<bool> =
+            writes.iter().map(|write| joined.siblings().any(|(dot, _)| dot == write.dot)).collect();
         let lost = |place: usize| writes[place].acked && !self.ghost.is_safe(place, &lives);
         let came_back = |place: usize| lives[place] && self.ghost.is_over(place);
         let same = |one: &Node| {
@@ -272,9 +264,7 @@ impl State {
                 || others.all(|other| one.known != other.known || one.held.hash == other.held.hash)
         };
         let exact = |known: Known, context: &Context| {
-            places
-                .clone()
-                .all(|place| known.has(place) == context.covers(writes[place].dot))
+            places.clone().all(|place| known.has(place) == context.covers(writes[place].dot))
         };
         Verdict {
             nothing_lost: !places.clone().any(lost),

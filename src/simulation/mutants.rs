@@ -16,11 +16,7 @@ fn plan(faults: &str, nodes: usize, lasts_ms: u64, upkeep: Upkeep) -> Simulation
     let faults: FaultSet = faults.parse().expect("names of faults");
     let mut plan = SimulationPlan::new(Tempo::Hectic, nodes);
     plan.settings.upkeep = upkeep;
-    SimulationPlan {
-        faults,
-        lasts_ms,
-        ..plan
-    }
+    SimulationPlan { faults, lasts_ms, ..plan }
 }
 
 fn is_found(variant: Variant, plan: SimulationPlan, seeds: u64) {

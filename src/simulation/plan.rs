@@ -107,10 +107,7 @@ impl SimulationPlan {
     /// The plan for this tempo, without faults.
     pub fn new(tempo: Tempo, nodes: usize) -> Self {
         let settings = match tempo {
-            Tempo::Hectic => Settings {
-                nodes,
-                ..Settings::default()
-            },
+            Tempo::Hectic => Settings { nodes, ..Settings::default() },
             Tempo::Calm => Settings {
                 nodes,
                 loss: 0,
@@ -259,11 +256,7 @@ impl SimulationPlan {
             let usual = SimulationPlan::new(self.tempo, self.settings.nodes);
             self.settings.upkeep = usual.settings.upkeep;
         }
-        if faults.has_any(&[
-            FaultKind::OldCopy,
-            FaultKind::LyingDisk,
-            FaultKind::Snapshot,
-        ]) {
+        if faults.has_any(&[FaultKind::OldCopy, FaultKind::LyingDisk, FaultKind::Snapshot]) {
             // A disk that is restored to a state before a reap brings back what was reaped, if its
             // node cannot reach a member that knows of it; docs/guarantees.md says so.
             self.settings.upkeep.reap_after_ms = NO_UPKEEP.reap_after_ms;

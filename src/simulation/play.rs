@@ -79,52 +79,26 @@ impl World {
         match event {
             Event::Tick { node, life } => self.on_tick(node, life),
             Event::Deliver(frame) => self.deliver(&frame),
-            Event::Undelivered {
-                node,
-                to,
-                message,
-                unsaid,
-                ..
-            } => {
-                let input = Input::Undelivered {
-                    to,
-                    message: *message,
-                    overloaded: unsaid,
-                };
+            Event::Undelivered { node, to, message, unsaid, .. } => {
+                let input = Input::Undelivered { to, message: *message, overloaded: unsaid };
                 self.step(node, input);
             }
             Event::Disconnected { node, peer, .. } => {
                 self.step(node, Input::Disconnected { peer });
             }
             Event::Commit { node, .. } => self.commit(node),
-            Event::ReadNow {
-                node, job, request, ..
-            } => self.read(node, job, *request),
-            Event::Stored {
-                node, job, reply, ..
-            } => {
+            Event::ReadNow { node, job, request, .. } => self.read(node, job, *request),
+            Event::Stored { node, job, reply, .. } => {
                 let reply = *reply;
                 self.step(node, Input::Stored { job, reply });
             }
-            Event::Guest {
-                node,
-                life,
-                job,
-                reply,
-            } => self.on_guest(node, life, job, reply),
-            Event::Asked {
-                node,
-                request,
-                item,
-                asked_ms,
-                ..
-            } => self.on_asked(node, request, *item, asked_ms),
-            Event::AskedStrict {
-                node,
-                input,
-                asked_ms,
-                ..
-            } => self.on_asked_strict(node, *input, asked_ms),
+            Event::Guest { node, life, job, reply } => self.on_guest(node, life, job, reply),
+            Event::Asked { node, request, item, asked_ms, .. } => {
+                self.on_asked(node, request, *item, asked_ms)
+            }
+            Event::AskedStrict { node, input, asked_ms, .. } => {
+                self.on_asked_strict(node, *input, asked_ms)
+            }
             Event::Kept { node, digest, .. } => self.keep_module(node, digest),
             Event::Knock { .. } => unreachable!("only who is down knocks"),
         }
@@ -152,9 +126,8 @@ impl World {
     }
 
     fn deliver(&mut self, frame: &Frame) {
-        let mut message = frame::decode_one(&frame.bytes, frame.version)
-            .expect("our own frame")
-            .expect("whole");
+        let mut message =
+            frame::decode_one(&frame.bytes, frame.version).expect("our own frame").expect("whole");
         message.spend(self.now_ms - frame.sent_ms);
         self.note(&frame.bytes);
         if let Some(tracer) = &mut self.tracer {
@@ -197,11 +170,7 @@ impl World {
     pub(super) fn carry_out(&mut self, node: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
-                Effect::Send {
-                    to,
-                    address,
-                    message,
-                } => self.send(node, to, &address, message),
+                Effect::Send { to, address, message } => self.send(node, to, &address, message),
                 Effect::Contact { address, message } => {
                     self.send(node, NodeId::NOBODY, &address, message);
                 }
@@ -221,15 +190,11 @@ impl World {
                 }
                 Effect::RenewIncarnation { incarnation } => {
                     let store = &self.nodes[node].disk.store;
-                    store
-                        .renew_incarnation(incarnation)
-                        .expect("memory does not fail");
+                    store.renew_incarnation(incarnation).expect("memory does not fail");
                 }
-                Effect::ServeModule {
-                    to,
-                    address,
-                    digest,
-                } => self.serve_module(node, to, &address, digest),
+                Effect::ServeModule { to, address, digest } => {
+                    self.serve_module(node, to, &address, digest)
+                }
                 Effect::KeepModule { digest, .. } => self.plan_keeping(node, digest),
                 Effect::Published { request, outcome } => {
                     let twice = self.outcomes.insert(request, outcome).is_some();
@@ -272,13 +237,7 @@ impl World {
                 let message = Box::new(message);
                 self.plan(
                     in_ms,
-                    Event::Undelivered {
-                        node: from,
-                        life,
-                        to,
-                        message,
-                        unsaid: false,
-                    },
+                    Event::Undelivered { node: from, life, to, message, unsaid: false },
                 );
             }
             return;

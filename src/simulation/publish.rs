@@ -30,11 +30,7 @@ impl World {
         {
             self.keep_module(node, module.digest);
         }
-        let publish = Input::Publish {
-            request,
-            change,
-            timeout_ms,
-        };
+        let publish = Input::Publish { request, change, timeout_ms };
         self.step(node, publish);
         request
     }

@@ -28,10 +28,7 @@ const KEEPS_ALL: Upkeep = Upkeep {
 };
 
 fn world(seed: u64, nodes: usize, upkeep: Upkeep) -> World {
-    let settings = Settings {
-        upkeep,
-        ..Settings::quiet(nodes)
-    };
+    let settings = Settings { upkeep, ..Settings::quiet(nodes) };
     let mut world = World::new(seed, settings);
     assert!(world.run_until(PATIENCE_MS, World::is_settled));
     world
@@ -42,10 +39,7 @@ fn key(number: usize) -> Vec<u8> {
 }
 
 fn request(world: &mut World, node: usize, key: &[u8], ask: Ask) -> Response {
-    let id = world.ask(node, RAW_TABLE, key, |request| ItemRequest {
-        ask,
-        ..request
-    });
+    let id = world.ask(node, RAW_TABLE, key, |request| ItemRequest { ask, ..request });
     let answered = world.run_until(20_000, |world| world.responses.contains_key(&id));
     assert!(answered, "a request was not answered");
     world.responses.remove(&id).expect("it was answered")
@@ -83,12 +77,7 @@ fn agree(world: &mut World) {
         world.is_settled() && world.hints() == 0 && world.disagreement().is_none()
     });
     let why = world.disagreement();
-    assert!(
-        agreed,
-        "settled: {}, hints: {}, {why:?}",
-        world.is_settled(),
-        world.hints()
-    );
+    assert!(agreed, "settled: {}, hints: {}, {why:?}", world.is_settled(), world.hints());
 }
 
 /// Checks that every owner holds these values, and all other nodes nothing.
@@ -99,11 +88,7 @@ fn check_holds(world: &World, expected: &BTreeMap<usize, String>) {
         for node in world.members() {
             let stored = values(&world.stored(node, RAW_TABLE, &key));
             if owners.contains(&world.node_id(node)) {
-                assert_eq!(
-                    stored,
-                    std::slice::from_ref(value),
-                    "key {number} on n{node}"
-                );
+                assert_eq!(stored, std::slice::from_ref(value), "key {number} on n{node}");
             } else {
                 assert!(stored.is_empty(), "key {number} is a stray on n{node}");
             }
@@ -124,13 +109,7 @@ fn fill(world: &mut World, items: usize) -> BTreeMap<usize, String> {
 
 /// A version that no client wrote: it appears on a disk.
 fn strange(counter: u64) -> SiblingSet {
-    let dot = Dot {
-        actor: Actor {
-            node: NodeId(77),
-            epoch: Epoch(7),
-        },
-        counter,
-    };
+    let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter };
     let version = Version {
         value: Some(Bytes::from_static(b"strange")),
         content_type: "text/plain".into(),
@@ -149,18 +128,11 @@ fn tamper(world: &mut World, node: usize, table: &str, name: &[u8], present: boo
         StoreRequest::Update {
             partition,
             key: item,
-            mutation: Mutation::Sync {
-                set: strange(1),
-                max_actors: 20,
-            },
+            mutation: Mutation::Sync { set: strange(1), max_actors: 20 },
             hints: Vec::new(),
         }
     } else {
-        StoreRequest::Forget {
-            partition,
-            items: vec![(item, before.hash())],
-            hints: false,
-        }
+        StoreRequest::Forget { partition, items: vec![(item, before.hash())], hints: false }
     };
     ask_now(&*world.nodes[node].disk.store, request).expect("memory does not fail");
 }
@@ -183,9 +155,8 @@ fn exchange_alone_makes_replicas_alike() {
     check_holds(&world, &expected);
     let strange = (100..106).map(|number| (number, "strange".to_owned()));
     check_holds(&world, &strange.collect());
-    let corrected: u64 = (0..3)
-        .map(|node| world.machine(node).expect("up").counters().trees_corrected)
-        .sum();
+    let corrected: u64 =
+        (0..3).map(|node| world.machine(node).expect("up").counters().trees_corrected).sum();
     assert!(corrected > 0, "the trees knew of it all along?");
 }
 
@@ -253,11 +224,7 @@ fn who_is_only_asked_has_compared_too() {
         let age = |node| world.machine(node).expect("up").counters().exchange_age_s;
         [0, 1, 2].map(age)
     };
-    assert!(
-        ages(&world).iter().all(|age| *age < 10),
-        "{:?}",
-        ages(&world)
-    );
+    assert!(ages(&world).iter().all(|age| *age < 10), "{:?}", ages(&world));
     // A node that is alone compares nothing, however often it tries.
     world.crash(1);
     world.crash(2);
@@ -324,10 +291,7 @@ fn nodes_come_and_go(upkeep: Upkeep) {
     assert!(world.is_gone(2));
     check_holds(&world, &expected);
     for number in expected.keys() {
-        assert!(
-            !world.has_row(2, RAW_TABLE, &key(*number)),
-            "it left with data"
-        );
+        assert!(!world.has_row(2, RAW_TABLE, &key(*number)), "it left with data");
     }
     world.condemn(1);
     world.run(700);
@@ -471,9 +435,7 @@ fn nothing_is_forgotten_while_a_member_is_away() {
         let sleeper = sleeper.expect("an owner is a node");
         world.crash(sleeper);
         world.run(2_000);
-        let other = (0..4)
-            .find(|&node| node != sleeper)
-            .expect("there are four");
+        let other = (0..4).find(|&node| node != sleeper).expect("there are four");
         delete(&mut world, other, &name, seen);
         world.run(wait_ms);
         assert!(holders(&world, &name) >= 3, "it was reaped by time alone");
@@ -494,9 +456,7 @@ fn a_late_hint_changes_nothing() {
         .iter()
         .filter_map(|owner| (0..4).find(|&node| world.node_id(node) == *owner))
         .collect();
-    let fallback = (0..4)
-        .find(|node| !owners.contains(node))
-        .expect("a fourth");
+    let fallback = (0..4).find(|node| !owners.contains(node)).expect("a fourth");
     // The third owner cannot be reached, so a stand-in keeps a hint for it.
     for node in 0..4 {
         world.cut(node, owners[2]);
@@ -515,10 +475,7 @@ fn a_late_hint_changes_nothing() {
     world.run(3_000);
     delete(&mut world, owners[0], &name, seen);
     world.run(30_000);
-    assert!(
-        holders(&world, &name) >= 3,
-        "reaped though a hint is out there"
-    );
+    assert!(holders(&world, &name) >= 3, "reaped though a hint is out there");
     put(&mut world, owners[1], &name, "new");
     world.mend();
     world.run(3_000);

@@ -246,13 +246,8 @@ mod tests {
     fn the_invariants_hold_under_faults() {
         let total = assert_all_pass(&plans());
         let missing = FaultKind::ALL.into_iter();
-        let missing: Vec<_> = missing
-            .filter(|it| !total.faults.contains_key(it))
-            .collect();
-        assert!(
-            missing.is_empty(),
-            "faults that never occurred: {missing:?}"
-        );
+        let missing: Vec<_> = missing.filter(|it| !total.faults.contains_key(it)).collect();
+        assert!(missing.is_empty(), "faults that never occurred: {missing:?}");
     }
 
     /// In this run two nodes leave while their anti-entropy sessions are stalled. If the sessions

@@ -39,10 +39,8 @@ type Place = (Partition, ItemKey);
 impl World {
     /// An operator makes the table. Returns when it can be used.
     fn make_strict_table(&mut self) -> Result<(), String> {
-        let definition = TableDefinition {
-            consistency: Consistency::Strict,
-            ..TableDefinition::default()
-        };
+        let definition =
+            TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
         let now = self.now(0);
         let machine = self.nodes[0].machine.as_mut().ok_or("n0 is down")?;
         let (_, effects) = machine.change_catalog(now, |it| it.set_table(TABLE, definition));
@@ -84,11 +82,7 @@ impl World {
     /// A node answers a client.
     pub(super) fn tell_strict(&mut self, node: usize, request: RequestId, response: Response) {
         self.note(&request.0.to_be_bytes());
-        if let Some(item) = self
-            .tracer
-            .as_ref()
-            .and_then(|it| it.item_of_request(request))
-        {
+        if let Some(item) = self.tracer.as_ref().and_then(|it| it.item_of_request(request)) {
             let text = || format!("n{node} answers ({}): {response:?}", request.0);
             self.tell(Some(&item), text);
         }
@@ -131,11 +125,7 @@ impl World {
 
     /// What a node's store has of an item; none if it cannot be read.
     fn read_strict(&self, node: usize, (group, key): &Place) -> Option<StrictReply> {
-        let read = StrictRequest::Read {
-            group: *group,
-            key: key.clone(),
-            name: None,
-        };
+        let read = StrictRequest::Read { group: *group, key: key.clone(), name: None };
         match ask_now(&*self.nodes[node].disk.store, StoreRequest::Strict(read)) {
             Ok(StoreReply::Strict(reply)) => Some(reply),
             _ => None,
@@ -269,23 +259,14 @@ mod tests {
     fn groups_that_rest_replace_a_leader_that_was_removed_before_they_missed_it() {
         for step in 1..5 {
             // With more partitions they would miss it in some other group.
-            let settings = Settings {
-                nodes: 5,
-                partitions: 1,
-                mixes_releases: false,
-                ..Settings::default()
-            };
+            let settings =
+                Settings { nodes: 5, partitions: 1, mixes_releases: false, ..Settings::default() };
             let mut world = World::new(1, settings);
             assert!(world.run_until(60_000, World::is_settled));
             world.make_strict_table().expect("a table");
             let (partition, key) = world.strict_places[0].clone();
-            let read = StrictItem {
-                partition,
-                key,
-                ask: Ask::Get,
-                attempt: None,
-                timeout_ms: 5_000,
-            };
+            let read =
+                StrictItem { partition, key, ask: Ask::Get, attempt: None, timeout_ms: 5_000 };
             // A group has no leader before its first request.
             world.ask_strict(0, read);
             world.run(5_000);

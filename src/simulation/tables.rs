@@ -65,54 +65,14 @@ pub struct SimTable {
 
 /// All tables.
 pub const TABLES: [SimTable; 8] = [
-    SimTable {
-        name: RAW_TABLE,
-        n: 3,
-        kind: Kind::Register { forgets: false },
-        keys: 3,
-    },
-    SimTable {
-        name: COLD_TABLE,
-        n: 3,
-        kind: Kind::Register { forgets: false },
-        keys: 20,
-    },
-    SimTable {
-        name: WIDE_TABLE,
-        n: 5,
-        kind: Kind::Register { forgets: false },
-        keys: 1,
-    },
-    SimTable {
-        name: PAIR_TABLE,
-        n: 2,
-        kind: Kind::Register { forgets: false },
-        keys: 1,
-    },
-    SimTable {
-        name: SHORT_TABLE,
-        n: 3,
-        kind: Kind::Register { forgets: true },
-        keys: 1,
-    },
-    SimTable {
-        name: UNION_TABLE,
-        n: 3,
-        kind: Kind::Lines,
-        keys: 1,
-    },
-    SimTable {
-        name: SET_TABLE,
-        n: 3,
-        kind: Kind::Set,
-        keys: 1,
-    },
-    SimTable {
-        name: COUNTER_TABLE,
-        n: 3,
-        kind: Kind::Counter,
-        keys: 1,
-    },
+    SimTable { name: RAW_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 3 },
+    SimTable { name: COLD_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 20 },
+    SimTable { name: WIDE_TABLE, n: 5, kind: Kind::Register { forgets: false }, keys: 1 },
+    SimTable { name: PAIR_TABLE, n: 2, kind: Kind::Register { forgets: false }, keys: 1 },
+    SimTable { name: SHORT_TABLE, n: 3, kind: Kind::Register { forgets: true }, keys: 1 },
+    SimTable { name: UNION_TABLE, n: 3, kind: Kind::Lines, keys: 1 },
+    SimTable { name: SET_TABLE, n: 3, kind: Kind::Set, keys: 1 },
+    SimTable { name: COUNTER_TABLE, n: 3, kind: Kind::Counter, keys: 1 },
 ];
 
 /// The tables in which every value is written once.

@@ -62,20 +62,12 @@ impl Tracer {
             self.asked.insert((from, *id), key.clone());
         };
         match message {
-            Message::Read {
-                id, key, hash_only, ..
-            } => {
+            Message::Read { id, key, hash_only, .. } => {
                 asks(id, key);
                 let what = if *hash_only { "the hash" } else { "the state" };
                 Some((key.clone(), format!("asks for {what}")))
             }
-            Message::Write {
-                id,
-                key,
-                set,
-                hint_for,
-                ..
-            } => {
+            Message::Write { id, key, set, hint_for, .. } => {
                 asks(id, key);
                 let hint = hint_for.map_or(String::new(), |node| format!(", hint for {node}"));
                 Some((key.clone(), format!("gives {set:?}{hint}")))

@@ -39,10 +39,7 @@ impl Script {
     fn node_name(node: NodeId) -> String {
         let nodes = (0..10).map(|number| format!("n{number}"));
         let runs = ["first", "second"].map(|run| format!("restored by {run}"));
-        nodes
-            .chain(runs)
-            .find(|name| NodeId::of(name) == node)
-            .unwrap_or_else(|| node.to_string())
+        nodes.chain(runs).find(|name| NodeId::of(name) == node).unwrap_or_else(|| node.to_string())
     }
 
     fn actor(&mut self, actor: Actor) -> String {
@@ -54,11 +51,7 @@ impl Script {
                 epochs.len() - 1
             }
         };
-        let letter = if place == 0 {
-            ""
-        } else {
-            ["b", "c", "d", "e", "f"][place - 1]
-        };
+        let letter = if place == 0 { "" } else { ["b", "c", "d", "e", "f"][place - 1] };
         format!("{}{letter}", Self::node_name(actor.node))
     }
 
@@ -84,17 +77,13 @@ impl Script {
         }
         let mut parts = Vec::new();
         for (dot, version) in set.siblings() {
-            let value = version.value.as_ref().map_or_else(
-                || "tombstone".to_owned(),
-                |value| value.escape_ascii().to_string(),
-            );
+            let value = version
+                .value
+                .as_ref()
+                .map_or_else(|| "tombstone".to_owned(), |value| value.escape_ascii().to_string());
             parts.push((dot.actor.node, format!("{}={value}", self.dot(dot))));
         }
-        format!(
-            "[{}] {}",
-            in_order(parts).join(", "),
-            self.context(set.context())
-        )
+        format!("[{}] {}", in_order(parts).join(", "), self.context(set.context()))
     }
 
     fn response(&mut self, response: &Response) -> String {
@@ -104,27 +93,15 @@ impl Script {
                 value.value.escape_ascii(),
                 value.siblings,
                 if value.siblings == 1 { "" } else { "s" },
-                if value.folded_by.is_some() {
-                    ", folded"
-                } else {
-                    ""
-                }
+                if value.folded_by.is_some() { ", folded" } else { "" }
             ),
             Response::Siblings { set, .. } => self.set(set),
             Response::Absent { context: Some(_) } => "deleted".to_owned(),
             Response::Absent { context: None } => "absent".to_owned(),
             Response::Explained(explanation) => self.response(&explanation.told),
             Response::Written { context } => format!("token {}", self.context(context)),
-            Response::Refused(Refusal::QuorumUnmet {
-                needed,
-                got,
-                may_be_stored,
-            }) => {
-                let stored = if *may_be_stored {
-                    ", may be stored"
-                } else {
-                    ""
-                };
+            Response::Refused(Refusal::QuorumUnmet { needed, got, may_be_stored }) => {
+                let stored = if *may_be_stored { ", may be stored" } else { "" };
                 format!("refused: {got} of {needed}{stored}")
             }
             Response::Refused(refusal) => format!("refused: {refusal}"),
@@ -140,10 +117,7 @@ fn in_order(mut parts: Vec<(NodeId, String)>) -> Vec<String> {
 
 fn node(name: Option<&str>) -> Result<usize, Box<dyn Error>> {
     let name = name.ok_or("which node?")?;
-    Ok(name
-        .strip_prefix('n')
-        .ok_or("nodes are n0, n1, …")?
-        .parse()?)
+    Ok(name.strip_prefix('n').ok_or("nodes are n0, n1, …")?.parse()?)
 }
 
 impl Runner for Script {
@@ -167,11 +141,7 @@ impl Runner for Script {
             "preference" => {
                 let key = args.next_pos().ok_or("which key?")?.to_owned();
                 let nodes = self.world().preference(RAW_TABLE, key.as_bytes());
-                nodes
-                    .into_iter()
-                    .map(Self::node_name)
-                    .collect::<Vec<_>>()
-                    .join(" ")
+                nodes.into_iter().map(Self::node_name).collect::<Vec<_>>().join(" ")
             }
             // put NODE KEY=VALUE [token=NAME] [as=NAME] [w=N] [table=NAME]
             // delete NODE KEY [token=NAME] [as=NAME] [w=N]
@@ -204,10 +174,7 @@ impl Runner for Script {
                         let key = args.next_pos().ok_or("which key?")?.to_owned();
                         (key, Ask::Delete { client })
                     }
-                    _ => (
-                        args.next_pos().ok_or("which key?")?.to_owned(),
-                        Ask::Get { raw },
-                    ),
+                    _ => (args.next_pos().ok_or("which key?")?.to_owned(), Ask::Get { raw }),
                 };
                 let world = self.world();
                 let id = world.ask(at, &table, key.as_bytes(), |request| ItemRequest {
@@ -227,9 +194,7 @@ impl Runner for Script {
                         Response::Written { context } => context.clone(),
                         Response::Siblings { set, .. } => set.context().clone(),
                         Response::Value(value) => value.context.clone(),
-                        Response::Absent {
-                            context: Some(context),
-                        } => context.clone(),
+                        Response::Absent { context: Some(context) } => context.clone(),
                         other => return Err(format!("no token in {other:?}").into()),
                     };
                     self.tokens.insert(name, context);

@@ -48,11 +48,7 @@ struct Holding {
 impl Holding {
     /// What a client holds of an item without lines.
     fn of(context: Context, seen: Seen) -> Self {
-        Holding {
-            context,
-            seen,
-            lines: String::new(),
-        }
+        Holding { context, seen, lines: String::new() }
     }
 }
 
@@ -265,10 +261,7 @@ impl Run {
         if !self.world.is_up(node) {
             return;
         }
-        let n = self.items[item]
-            .table
-            .n
-            .min(self.plan.settings.nodes as u32) as usize;
+        let n = self.items[item].table.n.min(self.plan.settings.nodes as u32) as usize;
         let (r, w) = (1 + self.below(n) as u32, 1 + self.below(n) as u32);
         let strict = self.below(3) == 0;
         self.operations += 1;
@@ -285,15 +278,7 @@ impl Run {
         };
         let asked_ms = self.world.now_ms;
         let once = self.once(item, &of);
-        let pending = Pending {
-            item,
-            client,
-            asked_ms,
-            r,
-            w,
-            strict,
-            of,
-        };
+        let pending = Pending { item, client, asked_ms, r, w, strict, of };
         // A client that repeats a write does not know the result of the first attempt.
         let again = once.map(|_| (node + 1) % self.world.len());
         let ends_us = match pending.of {
@@ -302,13 +287,7 @@ impl Run {
             }
             _ => None,
         };
-        let sent = Late {
-            due: self.operations + LATE_BY,
-            pending,
-            ask,
-            once,
-            ends_us,
-        };
+        let sent = Late { due: self.operations + LATE_BY, pending, ask, once, ends_us };
         for node in again.into_iter().chain([node]) {
             self.send(node, sent.clone());
         }
@@ -407,9 +386,7 @@ impl Run {
                 content_type: "text/plain".into(),
                 representation: false,
             },
-            None => Ask::Delete {
-                client: Some(held.context),
-            },
+            None => Ask::Delete { client: Some(held.context) },
         };
         (ask, Asked::Write { write, seen })
     }
@@ -484,15 +461,7 @@ impl Run {
             }
             (Asked::Read, Response::Siblings { set, raw: true, .. }) => {
                 let (r, strict, asked_ms) = (pending.r, pending.strict, pending.asked_ms);
-                on_shown(
-                    &mut self.world,
-                    &self.plan,
-                    history,
-                    &set,
-                    r,
-                    strict,
-                    asked_ms,
-                );
+                on_shown(&mut self.world, &self.plan, history, &set, r, strict, asked_ms);
                 let seen = history.seen_in(&set);
                 *held = Holding::of(set.context().clone(), seen);
             }
@@ -506,12 +475,9 @@ impl Run {
             (Asked::Read, Response::Absent { context: None }) => {
                 on_absent(&mut self.world, &self.plan, history, pending.asked_ms);
             }
-            (
-                Asked::Read,
-                Response::Absent {
-                    context: Some(context),
-                },
-            ) if matches!(history.table.kind, Kind::Register { .. }) => {
+            (Asked::Read, Response::Absent { context: Some(context) })
+                if matches!(history.table.kind, Kind::Register { .. }) =>
+            {
                 let seen = expiry::covered(&self.world, history, &context);
                 expiry::on_ended(&mut self.world, history, &seen, pending.asked_ms);
                 *held = Holding::of(context, seen);

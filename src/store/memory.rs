@@ -86,12 +86,9 @@ impl Snapshot {
         self.rows.retain(|(partition, _), _| !lies_here(*partition));
         let rows = other.rows.iter();
         let rows = rows.filter(|((partition, _), _)| lies_here(*partition));
-        self.rows
-            .extend(rows.map(|(item, kept)| (item.clone(), kept.clone())));
-        self.hints
-            .retain(|_, (_, partition, _)| !lies_here(*partition));
-        self.sequences
-            .retain(|(partition, ..), _| !lies_here(*partition));
+        self.rows.extend(rows.map(|(item, kept)| (item.clone(), kept.clone())));
+        self.hints.retain(|_, (_, partition, _)| !lies_here(*partition));
+        self.sequences.retain(|(partition, ..), _| !lies_here(*partition));
         for (sequence, hint) in &other.hints {
             let (target, partition, key) = hint;
             if lies_here(*partition) {
@@ -162,9 +159,7 @@ impl MemoryStore {
         let state = self.state();
         let rows = state.stored.rows.iter();
         let sound = rows.filter(|(_, kept)| !kept.damaged);
-        sound
-            .map(|((partition, key), kept)| (*partition, key.clone(), kept.row.clone()))
-            .collect()
+        sound.map(|((partition, key), kept)| (*partition, key.clone(), kept.row.clone())).collect()
     }
 
     /// One row; none when it is not there or cannot be read.
@@ -197,9 +192,7 @@ impl MemoryStore {
     pub fn damaged(&self) -> Vec<(Partition, ItemKey)> {
         let state = self.state();
         let rows = state.stored.rows.iter();
-        rows.filter(|(_, kept)| kept.damaged)
-            .map(|(place, _)| place.clone())
-            .collect()
+        rows.filter(|(_, kept)| kept.damaged).map(|(place, _)| place.clone()).collect()
     }
 
     /// Sets whether the disk is full: changes are refused then, and reads go on.
@@ -234,12 +227,7 @@ impl Content {
                 let row = sound_or_corrupt(kept, &key, damaged)?;
                 return Ok(StoreReply::State(row.map(|kept| kept.state)));
             }
-            StoreRequest::Recall {
-                partition,
-                key,
-                once,
-                brief,
-            } => {
+            StoreRequest::Recall { partition, key, once, brief } => {
                 let kept = stored.rows.get(&(partition, key.clone()));
                 let row = sound_or_corrupt(kept, &key, damaged)?;
                 return Ok(stored.recall(partition, row, once, brief));
@@ -255,30 +243,21 @@ impl Content {
                 let count = hints.filter(|hint| hint.1 == partition).count();
                 return Ok(StoreReply::Count(count as u64));
             }
-            StoreRequest::Derive {
-                partition,
-                after,
-                limit,
-            } => return Ok(stored.derive(partition, after, limit, damaged)),
-            StoreRequest::Leaves {
-                partition,
-                buckets,
-                width,
-                limit,
-            } => return Ok(stored.leaves(partition, &buckets, width, limit, damaged)),
-            StoreRequest::ReadMany {
-                partition,
-                keys,
-                max_bytes,
-            } => return Ok(stored.read_many(partition, keys, max_bytes, damaged)),
+            StoreRequest::Derive { partition, after, limit } => {
+                return Ok(stored.derive(partition, after, limit, damaged));
+            }
+            StoreRequest::Leaves { partition, buckets, width, limit } => {
+                return Ok(stored.leaves(partition, &buckets, width, limit, damaged));
+            }
+            StoreRequest::ReadMany { partition, keys, max_bytes } => {
+                return Ok(stored.read_many(partition, keys, max_bytes, damaged));
+            }
             StoreRequest::Scan { partition, scan } => {
                 return stored.scan(partition, &scan, damaged);
             }
-            StoreRequest::Changes {
-                ask,
-                class,
-                max_bytes,
-            } => return Ok(stored.changes(&ask, class, max_bytes, damaged)),
+            StoreRequest::Changes { ask, class, max_bytes } => {
+                return Ok(stored.changes(&ask, class, max_bytes, damaged));
+            }
             change => change,
         };
         if self.full {
@@ -319,17 +298,10 @@ impl Snapshot {
         damaged: &mut u64,
     ) -> Result<StoreReply, StoreError> {
         match request {
-            StoreRequest::Update {
-                partition,
-                key,
-                mutation,
-                hints,
-            } => self.update(partition, key, mutation, &hints, damaged),
-            StoreRequest::AddHints {
-                partition,
-                key,
-                hints,
-            } => {
+            StoreRequest::Update { partition, key, mutation, hints } => {
+                self.update(partition, key, mutation, &hints, damaged)
+            }
+            StoreRequest::AddHints { partition, key, hints } => {
                 self.add_hints(partition, &key, &hints);
                 Ok(StoreReply::Done)
             }
@@ -340,11 +312,7 @@ impl Snapshot {
                 }
                 Ok(StoreReply::Dropped(gone))
             }
-            StoreRequest::Forget {
-                partition,
-                items,
-                hints,
-            } => {
+            StoreRequest::Forget { partition, items, hints } => {
                 let mut gone = Vec::new();
                 for (key, state) in items {
                     gone.extend(self.forget((partition, key), state, hints, damaged));
@@ -370,11 +338,7 @@ impl Snapshot {
                 }
                 Ok(StoreReply::Count(0))
             }
-            StoreRequest::NoteAgreed {
-                log,
-                period,
-                agreed,
-            } => {
+            StoreRequest::NoteAgreed { log, period, agreed } => {
                 self.changes.note_agreed(log, period, agreed);
                 Ok(StoreReply::Done)
             }
@@ -431,11 +395,7 @@ impl Snapshot {
             if before != after && !(is_brought && broken(Variant::TransferUnlogged)) {
                 logged = self.changes.log(partition, &item.1, state, &row.set);
             }
-            let kept = Kept {
-                row,
-                state,
-                damaged: false,
-            };
+            let kept = Kept { row, state, damaged: false };
             self.rows.insert(item.clone(), kept);
         }
         self.older.keep(partition, &let_go);

@@ -27,11 +27,7 @@ impl Group {
         Group {
             // Who joins a group without knowing its members has nothing of it.
             lack: members.voters.is_empty().then_some(Lack::Everything),
-            state: State {
-                members,
-                offset,
-                ..State::default()
-            },
+            state: State { members, offset, ..State::default() },
             ..Group::default()
         }
     }
@@ -39,15 +35,8 @@ impl Group {
     /// Returns what a starting node needs. `first` is the first index in the log, and `tail` are the
     /// entries that are not applied yet.
     pub fn saved(&self, group: Partition, first: Index, tail: Vec<Entry>) -> Saved {
-        let State {
-            members,
-            offset,
-            forgotten_us,
-            applied,
-            followed,
-            ended,
-            adopted,
-        } = self.state.clone();
+        let State { members, offset, forgotten_us, applied, followed, ended, adopted } =
+            self.state.clone();
         Saved {
             group,
             vote: self.vote,
@@ -140,9 +129,7 @@ pub fn size_bytes(entry: &Entry) -> usize {
 
 fn unfit(group: Partition, why: &str, index: Index) -> StoreError {
     let group = group.0;
-    StoreError::Io(format!(
-        "entry {index} of the strict group {group} {why}; nothing was changed"
-    ))
+    StoreError::Io(format!("entry {index} of the strict group {group} {why}; nothing was changed"))
 }
 
 /// The error for a group that the store does not have.

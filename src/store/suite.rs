@@ -96,9 +96,7 @@ pub trait Subject: Store {
 impl Subject for MemoryStore {
     fn rows_of(&self, partition: Partition) -> Vec<(ItemKey, Row)> {
         let rows = self.rows().into_iter();
-        rows.filter(|(p, ..)| *p == partition)
-            .map(|(_, key, row)| (key, row))
-            .collect()
+        rows.filter(|(p, ..)| *p == partition).map(|(_, key, row)| (key, row)).collect()
     }
 
     fn damage(&self, partition: Partition, key: &ItemKey) {
@@ -138,10 +136,7 @@ pub fn ask(store: &(impl Store + ?Sized), request: StoreRequest) -> Result<Store
         return reply;
     }
     let (send, receive) = mpsc::channel();
-    store.submit(
-        request,
-        Box::new(move |reply| send.send(reply).expect("the test waits")),
-    );
+    store.submit(request, Box::new(move |reply| send.send(reply).expect("the test waits")));
     receive.recv().expect("a request is answered")
 }
 
@@ -161,21 +156,12 @@ pub fn write_after(client: Context, value: &str, fresh_epoch: u64) -> Mutation {
             now_us: 0,
         },
         minting: minting(fresh_epoch),
-        limits: SiblingLimits {
-            fold_above: None,
-            max_siblings: 10_000,
-            max_actors: 20,
-        },
+        limits: SiblingLimits { fold_above: None, max_siblings: 10_000, max_actors: 20 },
     }
 }
 
 pub fn update(partition: u32, name: &str, mutation: Mutation, hints: Vec<NodeId>) -> StoreRequest {
-    StoreRequest::Update {
-        partition: Partition(partition),
-        key: key(name),
-        mutation,
-        hints,
-    }
+    StoreRequest::Update { partition: Partition(partition), key: key(name), mutation, hints }
 }
 
 pub fn put(store: &(impl Store + ?Sized), partition: u32, name: &str, value: &str) -> Outcome {
@@ -194,10 +180,7 @@ pub fn read(
     partition: u32,
     name: &str,
 ) -> Result<Option<Row>, StoreError> {
-    let request = StoreRequest::Read {
-        partition: Partition(partition),
-        key: key(name),
-    };
+    let request = StoreRequest::Read { partition: Partition(partition), key: key(name) };
     ask(store, request).map(|reply| match reply {
         StoreReply::Row(row) => row.map(|(row, state)| {
             assert_eq!(row.set.hash(), state, "a row comes with its state's hash");
@@ -209,14 +192,9 @@ pub fn read(
 
 /// The values of an item, sorted.
 pub fn values(store: &(impl Store + ?Sized), partition: u32, name: &str) -> Vec<Bytes> {
-    let row = read(store, partition, name)
-        .expect("reads")
-        .unwrap_or_default();
-    let mut values: Vec<Bytes> = row
-        .set
-        .siblings()
-        .filter_map(|(_, version)| version.value.clone())
-        .collect();
+    let row = read(store, partition, name).expect("reads").unwrap_or_default();
+    let mut values: Vec<Bytes> =
+        row.set.siblings().filter_map(|(_, version)| version.value.clone()).collect();
     values.sort();
     values
 }
@@ -322,24 +300,14 @@ fn replace_is_refused_when_the_state_moved_on(store: &impl Subject) {
     put(store, 0, "a", "one");
     let before = hash_of(store, 0, "a");
     put(store, 0, "a", "two");
-    let replacement = Row {
-        set: foreign_set(1, "folded"),
-        ..Row::default()
-    };
-    let replace = |expected| Mutation::Replace {
-        expected,
-        row: replacement.clone(),
-    };
+    let replacement = Row { set: foreign_set(1, "folded"), ..Row::default() };
+    let replace = |expected| Mutation::Replace { expected, row: replacement.clone() };
     let target = NodeId(2);
     let stale = updated(ask(store, update(0, "a", replace(before), vec![target])));
     let now = read(store, 0, "a").expect("reads").expect("is there");
     assert_eq!(stale, Outcome::Conflict(now.clone()));
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
-    assert_eq!(
-        hints(store, target, 9),
-        [],
-        "a change not made hints nothing"
-    );
+    assert_eq!(hints(store, target, 9), [], "a change not made hints nothing");
     let current = update(0, "a", replace(now.set.hash()), vec![target]);
     assert_eq!(updated(ask(store, current)), Outcome::Replaced);
     assert_eq!(values(store, 0, "a"), ["folded"]);
@@ -350,10 +318,7 @@ fn replace_is_refused_when_the_state_moved_on(store: &impl Subject) {
 }
 
 fn syncing_twice_changes_nothing(store: &impl Subject) {
-    let sync = || Mutation::Sync {
-        set: foreign_set(1, "theirs"),
-        max_actors: 20,
-    };
+    let sync = || Mutation::Sync { set: foreign_set(1, "theirs"), max_actors: 20 };
     let outcome = |changed| Outcome::Synced { changed };
     let first = ask(store, update(0, "a", sync(), vec![]));
     assert_eq!(updated(first), outcome(true));
@@ -370,15 +335,7 @@ fn changes_within_a_batch_see_each_other(store: &impl Subject) {
     let stale = SiblingSet::new().hash();
     let requests = vec![
         update(0, "a", write("one", 1), vec![]),
-        update(
-            0,
-            "a",
-            Mutation::Replace {
-                expected: stale,
-                row: Row::default(),
-            },
-            vec![],
-        ),
+        update(0, "a", Mutation::Replace { expected: stale, row: Row::default() }, vec![]),
         update(0, "a", write("two", 2), vec![]),
     ];
     let (send, receive) = mpsc::channel();
@@ -404,15 +361,9 @@ fn a_malformed_set_is_refused_and_changes_nothing(store: &impl Subject) {
     bytes.extend_from_slice(&[0, 0, 0, 0]);
     let set: SiblingSet = postcard::from_bytes(&bytes).expect("decodes");
     assert!(!set.is_well_formed());
-    let sync = Mutation::Sync {
-        set,
-        max_actors: 20,
-    };
+    let sync = Mutation::Sync { set, max_actors: 20 };
     let refused = ask(store, update(0, "a", sync, vec![NodeId(2)]));
-    assert!(
-        matches!(refused, Err(StoreError::Corrupt(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
     assert_eq!(values(store, 0, "a"), ["one"]);
     assert_eq!(hints(store, NodeId(2), 9), []);
 }
@@ -420,10 +371,8 @@ fn a_malformed_set_is_refused_and_changes_nothing(store: &impl Subject) {
 fn records_are_kept(store: &impl Subject) {
     assert_eq!(store.meta("layout"), Ok(None));
     for text in ["one", "two"] {
-        let put = StoreRequest::PutMeta {
-            name: "layout",
-            bytes: Bytes::from_static(text.as_bytes()),
-        };
+        let put =
+            StoreRequest::PutMeta { name: "layout", bytes: Bytes::from_static(text.as_bytes()) };
         assert_eq!(ask(store, put), Ok(StoreReply::Done));
         assert_eq!(store.meta("layout"), Ok(Some(text.into())));
     }
@@ -447,9 +396,7 @@ fn items_lie_in_the_order_of_their_names(store: &impl Subject) {
     ];
     let keys = |names: &[Name<'_>]| -> Vec<ItemKey> {
         let names = names.iter();
-        names
-            .map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk))
-            .collect()
+        names.map(|(table, pk, sk)| ItemKey::new(TableId(*table), pk, *sk)).collect()
     };
     let sorted = keys(&names);
     names.reverse();
@@ -464,11 +411,7 @@ fn items_lie_in_the_order_of_their_names(store: &impl Subject) {
         ask(store, request).expect("writes");
     }
     put(store, 2, "elsewhere", "x");
-    let found: Vec<ItemKey> = store
-        .rows_of(Partition(3))
-        .into_iter()
-        .map(|(key, _)| key)
-        .collect();
+    let found: Vec<ItemKey> = store.rows_of(Partition(3)).into_iter().map(|(key, _)| key).collect();
     assert_eq!(found, sorted);
 }
 
@@ -487,14 +430,8 @@ fn an_answer_may_ask_again(store: Arc<impl Subject>) {
     store.submit(
         update(0, "a", write("one", 1), vec![]),
         Box::new(move |_| {
-            let read = StoreRequest::Read {
-                partition: Partition(0),
-                key: key("a"),
-            };
-            next.submit(
-                read,
-                Box::new(move |reply| send.send(reply).expect("the test waits")),
-            );
+            let read = StoreRequest::Read { partition: Partition(0), key: key("a") };
+            next.submit(read, Box::new(move |reply| send.send(reply).expect("the test waits")));
         }),
     );
     let reply = receive.recv().expect("answered");
@@ -614,10 +551,7 @@ fn a_full_memory_store_refuses_changes_and_serves_reads() {
     let refused = [
         update(0, "a", write("two", 1), vec![NodeId(2)]),
         StoreRequest::DropHints { hints: vec![] },
-        StoreRequest::PutMeta {
-            name: "record",
-            bytes: Bytes::new(),
-        },
+        StoreRequest::PutMeta { name: "record", bytes: Bytes::new() },
     ];
     for request in refused {
         assert_eq!(ask(&*store, request), Err(StoreError::Full));

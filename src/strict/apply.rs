@@ -80,8 +80,7 @@ impl State {
                 Applied::Metadata
             }
             Command::Adopt(adopted) => {
-                self.adopted
-                    .insert(adopted.derivation.table, adopted.clone());
+                self.adopted.insert(adopted.derivation.table, adopted.clone());
                 Applied::Metadata
             }
             Command::Drop(dropped) => {

@@ -26,11 +26,7 @@ pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Opt
         Edited::Done(left, report) => (left, report.map(Bytes::from)),
         Edited::Unmet => {
             let version = present.item.map(|item| item.version);
-            return (
-                Verdict::Unmet { version },
-                Change::Keep,
-                present.item.cloned(),
-            );
+            return (Verdict::Unmet { version }, Change::Keep, present.item.cloned());
         }
         Edited::Refused(why) => {
             let (why, is_wrong) = (why.into(), false);
@@ -50,11 +46,7 @@ pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Opt
     let (version, content_type) = (present.next, "".into());
     match report {
         Some(value) if value.len() <= MAX_REMEMBERED_BYTES => {
-            let verdict = Verdict::Operated {
-                version,
-                value,
-                content_type,
-            };
+            let verdict = Verdict::Operated { version, value, content_type };
             (verdict, change, None)
         }
         report => {

@@ -46,20 +46,12 @@ pub struct Members {
 impl Members {
     /// These voters, and nobody else.
     pub fn of(voters: Vec<Member>) -> Self {
-        Members {
-            voters,
-            ..Members::default()
-        }
+        Members { voters, ..Members::default() }
     }
 
     /// All members, some perhaps twice.
     pub fn all(&self) -> impl Iterator<Item = Member> {
-        let Members {
-            voters,
-            outgoing,
-            learners,
-            logs: _,
-        } = self;
+        let Members { voters, outgoing, learners, logs: _ } = self;
         voters.iter().chain(outgoing).chain(learners).copied()
     }
 
@@ -229,12 +221,7 @@ impl Write {
             Change::Keep => None,
             Change::Delete | Change::End => Some(None),
             Change::Restore(item) => Some(Some(Item::clone(item))),
-            Change::Put {
-                value,
-                content_type,
-                ends_us,
-                state,
-            } => Some(Some(Item {
+            Change::Put { value, content_type, ends_us, state } => Some(Some(Item {
                 version,
                 value: value.clone(),
                 content_type: content_type.clone(),

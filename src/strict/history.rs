@@ -84,13 +84,7 @@ fn forget_the_later(operations: &mut Vec<Operation>) {
         let begun = operations.iter().filter(|one| one.begun <= end);
         let known = |one: &Operation| one.ended().is_none_or(|ended| ended <= end);
         begun
-            .filter_map(|one| {
-                if known(one) {
-                    Some(one.clone())
-                } else {
-                    one.without_answer()
-                }
-            })
+            .filter_map(|one| if known(one) { Some(one.clone()) } else { one.without_answer() })
             .collect()
     };
     let first = ends.partition_point(|end| Search::new(&until(*end)).finds_an_order());
@@ -106,9 +100,7 @@ fn forget_the_needless(operations: &mut Vec<Operation>) {
         let mut from = 0;
         while from < operations.len() {
             let to = (from + many).min(operations.len());
-            let less = operations[from..to]
-                .iter()
-                .filter_map(Operation::without_answer);
+            let less = operations[from..to].iter().filter_map(Operation::without_answer);
             let fewer: Vec<Operation> = (operations[..from].iter().cloned())
                 .chain(less)
                 .chain(operations[to..].iter().cloned())
@@ -137,15 +129,9 @@ impl Operation {
         let may_change = !matches!(
             (&self.ask, &self.answer),
             (Asked::Get, _)
-                | (
-                    _,
-                    Some((_, Told::Verdict(Verdict::Unmet { .. } | Verdict::NotFound)))
-                )
+                | (_, Some((_, Told::Verdict(Verdict::Unmet { .. } | Verdict::NotFound))))
         );
-        may_change.then(|| Operation {
-            answer: None,
-            ..self.clone()
-        })
+        may_change.then(|| Operation { answer: None, ..self.clone() })
     }
 
     /// The value that a read showed.
@@ -228,42 +214,24 @@ impl<'a> Search<'a> {
                 Some((_, Told::Item(Some((version, value))))) => {
                     shown.insert(*version, Some(value));
                 }
-                Some((
-                    _,
-                    Told::Verdict(Verdict::Unmet {
-                        version: Some(version),
-                    }),
-                )) => {
+                Some((_, Told::Verdict(Verdict::Unmet { version: Some(version) }))) => {
                     shown.entry(*version).or_default();
                 }
-                Some((_, Told::Verdict(Verdict::Done { version }))) => steps.push(Step {
-                    version: *version,
-                    by: Some(index),
-                    value: None,
-                }),
+                Some((_, Told::Verdict(Verdict::Done { version }))) => {
+                    steps.push(Step { version: *version, by: Some(index), value: None })
+                }
                 _ => {}
             }
         }
         for step in &steps {
             shown.remove(&step.version);
         }
-        steps.extend(shown.into_iter().map(|(version, value)| Step {
-            version,
-            by: None,
-            value,
-        }));
+        steps.extend(shown.into_iter().map(|(version, value)| Step { version, by: None, value }));
         steps.sort_by_key(|step| step.version);
         let read: BTreeSet<&Bytes> = steps.iter().filter_map(|step| step.value).collect();
         let spare = (puts.iter()).filter(|(value, puts)| puts.len() > 1 || !read.contains(*value));
         let spare = spare.flat_map(|(_, puts)| puts).copied().collect();
-        Search {
-            operations,
-            answered,
-            steps,
-            puts,
-            deletions,
-            spare,
-        }
+        Search { operations, answered, steps, puts, deletions, spare }
     }
 
     fn finds_an_order(&self) -> bool {
@@ -393,10 +361,7 @@ impl<'a> Search<'a> {
     /// The state after the next change that somebody saw, if that one can be next.
     fn next_step(&self, mut state: State, horizon: u64) -> Option<State> {
         let step = self.steps.get(state.step)?;
-        let last = state
-            .step
-            .checked_sub(1)
-            .map(|last| self.steps[last].version);
+        let last = state.step.checked_sub(1).map(|last| self.steps[last].version);
         if last == Some(step.version) {
             return None;
         }
@@ -416,11 +381,7 @@ impl<'a> Search<'a> {
             };
             state.unanswered.insert(writer);
         }
-        state.present = if is_put {
-            Present::Step(state.step)
-        } else {
-            Present::Absent
-        };
+        state.present = if is_put { Present::Step(state.step) } else { Present::Absent };
         state.step += 1;
         Some(state)
     }
@@ -519,9 +480,7 @@ impl State {
 impl fmt::Display for Impossible {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "no order of these requests explains their answers:")?;
-        self.operations
-            .iter()
-            .try_for_each(|operation| write!(f, "\n  {operation}"))
+        self.operations.iter().try_for_each(|operation| write!(f, "\n  {operation}"))
     }
 }
 
@@ -555,9 +514,9 @@ impl fmt::Display for Operation {
                 Verdict::Done { version } => write!(f, " -> done, version {}", version.0),
                 Verdict::NotFound => write!(f, " -> not found"),
                 Verdict::Unmet { version: None } => write!(f, " -> refused, there is none"),
-                Verdict::Unmet {
-                    version: Some(version),
-                } => write!(f, " -> refused, it is {}", version.0),
+                Verdict::Unmet { version: Some(version) } => {
+                    write!(f, " -> refused, it is {}", version.0)
+                }
                 other => write!(f, " -> {other:?}"),
             },
         }
@@ -568,8 +527,5 @@ impl fmt::Display for Operation {
 fn brief(value: &Bytes) -> String {
     const SHOWN: usize = 24;
     let dots = if value.len() > SHOWN { "..." } else { "" };
-    format!(
-        "\"{}{dots}\"",
-        value[..value.len().min(SHOWN)].escape_ascii()
-    )
+    format!("\"{}{dots}\"", value[..value.len().min(SHOWN)].escape_ascii())
 }

@@ -113,30 +113,17 @@ impl Notes {
         let (mut changes, mut reached, mut bytes) = (Vec::new(), after, 0);
         for note in notes {
             if changes.len() >= limit as usize || bytes >= max_bytes as usize {
-                return Some(Followed {
-                    changes,
-                    reached,
-                    done: false,
-                });
+                return Some(Followed { changes, reached, done: false });
             }
             let left = match note.fate {
                 Fate::Lives(_) => Left::Item(Box::new(items.get(&note.key)?.clone())),
                 Fate::Deleted => Left::Nothing,
                 Fate::Ended => Left::Ended,
             };
-            let changed = Changed {
-                key: note.key.clone(),
-                at: note.at,
-                at_us: note.at_us,
-                left,
-            };
+            let changed = Changed { key: note.key.clone(), at: note.at, at_us: note.at_us, left };
             (reached, bytes) = (changed.at, bytes + changed.size_bytes());
             changes.push(changed);
         }
-        Some(Followed {
-            changes,
-            reached: reached.max(applied),
-            done: true,
-        })
+        Some(Followed { changes, reached: reached.max(applied), done: true })
     }
 }

@@ -133,10 +133,7 @@ pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
     let is_done_edit = matches!(ask, Ask::Edit(_)) && !verdict.is_refusal();
     let needs_no_log = !is_done_edit && (attempt.is_first || broken(Variant::RefusalNotKept));
     if change == Change::Keep && needs_no_log {
-        return Outcome::Told(Response::Written {
-            verdict,
-            present: in_the_way,
-        });
+        return Outcome::Told(Response::Written { verdict, present: in_the_way });
     }
     Outcome::Log {
         write: Write {
@@ -161,13 +158,9 @@ fn written(
     };
     let shown = match (ask, &verdict) {
         // A picture wants to see the item.
-        (
-            Ask::Check {
-                condition: Condition::None,
-            },
-            _,
-        )
-        | (_, Verdict::Unmet { .. }) => present.item.cloned(),
+        (Ask::Check { condition: Condition::None }, _) | (_, Verdict::Unmet { .. }) => {
+            present.item.cloned()
+        }
         (_, Verdict::Done { version }) => made(ask, *version, &change),
         _ => None,
     };
@@ -178,12 +171,7 @@ fn written(
 fn change(ask: &Ask, present: &Present<'_>) -> Result<(Verdict, Change), Box<Outcome>> {
     let before = present.item;
     match ask {
-        Ask::Put {
-            value,
-            content_type,
-            ends,
-            ..
-        } => {
+        Ask::Put { value, content_type, ends, .. } => {
             let put = Change::Put {
                 value: value.clone(),
                 content_type: content_type.clone(),
@@ -198,10 +186,7 @@ fn change(ask: &Ask, present: &Present<'_>) -> Result<(Verdict, Change), Box<Out
             let ran = present.ran.filter(counts);
             operated(ran.ok_or_else(|| Box::new(Outcome::Run))?, *ends, present)
         }
-        Ask::Restore {
-            item,
-            keeps_version,
-        } => restored(item, *keeps_version, present),
+        Ask::Restore { item, keeps_version } => restored(item, *keeps_version, present),
         Ask::Check { .. } => {
             let version = before.map_or(Version(0), |item| item.version);
             Ok((Verdict::Done { version }, Change::Keep))
@@ -248,11 +233,7 @@ fn operated(
             let (why, is_wrong) = (why.clone(), *is_wrong);
             Ok((Verdict::NotOperated { why, is_wrong }, Change::Keep))
         }
-        Made::Item {
-            value,
-            content_type,
-            state,
-        } => {
+        Made::Item { value, content_type, state } => {
             let verdict = match value.len() <= MAX_REMEMBERED_BYTES {
                 true => Verdict::Operated {
                     version: present.next,
@@ -275,15 +256,7 @@ fn operated(
 /// The item that an operation made, for its first answer.
 fn made(ask: &Ask, version: Version, change: &Change) -> Option<Item> {
     match (ask, change) {
-        (
-            Ask::Operate { .. },
-            Change::Put {
-                value,
-                content_type,
-                ends_us,
-                ..
-            },
-        ) => Some(Item {
+        (Ask::Operate { .. }, Change::Put { value, content_type, ends_us, .. }) => Some(Item {
             version,
             value: value.clone(),
             content_type: content_type.clone(),
@@ -327,16 +300,11 @@ fn repeated(attempt: &Attempt, answer: &Answer) -> Response {
     if attempt.digest != answer.digest {
         return Response::Refused(Refusal::KeyReused);
     }
-    Response::Written {
-        verdict: answer.verdict.clone(),
-        present: None,
-    }
+    Response::Written { verdict: answer.verdict.clone(), present: None }
 }
 
 fn done(present: &Present<'_>) -> Verdict {
-    Verdict::Done {
-        version: present.next,
-    }
+    Verdict::Done { version: present.next }
 }
 
 /// Why the condition does not hold; none if it does.
@@ -417,12 +385,8 @@ mod tests {
     #[test]
     fn conditions_are_about_the_present_item() {
         let old = item(4);
-        let done = Verdict::Done {
-            version: Version(9),
-        };
-        let unmet = |version: Option<u64>| Verdict::Unmet {
-            version: version.map(Version),
-        };
+        let done = Verdict::Done { version: Version(9) };
+        let unmet = |version: Option<u64>| Verdict::Unmet { version: version.map(Version) };
         let is = |versions: &[u64]| Condition::Is(versions.iter().copied().map(Version).collect());
         let delete = |condition| Ask::Delete { condition };
         let cases = [
@@ -443,10 +407,7 @@ mod tests {
         ];
         for (ask, item, expected) in cases {
             let is_done = matches!(expected, Verdict::Done { .. });
-            assert_eq!(
-                verdict(ask.clone(), item, true),
-                (expected.clone(), is_done)
-            );
+            assert_eq!(verdict(ask.clone(), item, true), (expected.clone(), is_done));
             assert_eq!(verdict(ask, item, false), (expected, true));
         }
     }
@@ -460,16 +421,10 @@ mod tests {
             verdict: Verdict::NotFound,
         };
         let told = |answer: &Answer| {
-            let present = Present {
-                answer: Some(answer),
-                ..present(None)
-            };
+            let present = Present { answer: Some(answer), ..present(None) };
             judge(&request(put(Condition::None), true), &present)
         };
-        let first = Response::Written {
-            verdict: Verdict::NotFound,
-            present: None,
-        };
+        let first = Response::Written { verdict: Verdict::NotFound, present: None };
         assert_eq!(told(&answer), Outcome::Told(first));
         answer.digest = 8;
         let reused = Response::Refused(Refusal::KeyReused);
@@ -493,10 +448,7 @@ mod tests {
     #[test]
     fn an_item_whose_time_is_over_is_removed_first() {
         let old = item(4);
-        let present = Present {
-            is_over: true,
-            ..present(Some(&old))
-        };
+        let present = Present { is_over: true, ..present(Some(&old)) };
         for ask in [Ask::Get, put(Condition::Absent)] {
             let request = request(ask, true);
             assert_eq!(judge(&request, &present), Outcome::Ended);
@@ -514,10 +466,7 @@ mod tests {
         let judged = |on: u64, made: Made, condition| {
             let on = Some(Version(on));
             let ran = Ran { on, made };
-            let present = Present {
-                ran: Some(&ran),
-                ..present(Some(&old))
-            };
+            let present = Present { ran: Some(&ran), ..present(Some(&old)) };
             judge(&request(add(condition), true), &present)
         };
         let one = |length: usize| Made::Item {
@@ -525,37 +474,16 @@ mod tests {
             content_type: Arc::from("text/plain"),
             state: None,
         };
-        assert_eq!(
-            judge(&request(add(Condition::None), true), &present(Some(&old))),
-            Outcome::Run
-        );
+        assert_eq!(judge(&request(add(Condition::None), true), &present(Some(&old))), Outcome::Run);
         assert_eq!(judged(3, one(1), Condition::None), Outcome::Run);
         let done = judged(4, one(1), Condition::Exists);
-        assert!(
-            matches!(done, Outcome::Log { present: None, .. }),
-            "{done:?}"
-        );
+        assert!(matches!(done, Outcome::Log { present: None, .. }), "{done:?}");
         let long = judged(4, one(MAX_REMEMBERED_BYTES + 1), Condition::Exists);
-        assert!(
-            matches!(
-                long,
-                Outcome::Log {
-                    present: Some(_),
-                    ..
-                }
-            ),
-            "{long:?}"
-        );
+        assert!(matches!(long, Outcome::Log { present: Some(_), .. }), "{long:?}");
         let unmet = judged(4, one(1), Condition::Absent);
         assert!(matches!(unmet, Outcome::Told(_)), "{unmet:?}");
-        let refused = Made::Refused {
-            why: "no".into(),
-            is_wrong: false,
-        };
+        let refused = Made::Refused { why: "no".into(), is_wrong: false };
         let refused = judged(4, refused, Condition::None);
-        assert!(
-            matches!(refused, Outcome::Told(Response::Written { .. })),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Outcome::Told(Response::Written { .. })), "{refused:?}");
     }
 }

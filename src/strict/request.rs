@@ -49,12 +49,8 @@ pub struct Attempt {
 
 impl Attempt {
     /// For what may be done any number of times.
-    pub const UNNAMED: Attempt = Attempt {
-        name: Name([0; 16]),
-        digest: 0,
-        sent_us: 0,
-        is_first: true,
-    };
+    pub const UNNAMED: Attempt =
+        Attempt { name: Name([0; 16]), digest: 0, sent_us: 0, is_first: true };
 }
 
 /// What a client can ask.
@@ -202,10 +198,7 @@ impl Listed {
         items: impl Iterator<Item = (ItemKey, Item)>,
         reached: Option<ItemKey>,
     ) -> Self {
-        let mut listed = Listed {
-            items: Vec::new(),
-            reached,
-        };
+        let mut listed = Listed { items: Vec::new(), reached };
         let mut bytes = 0;
         for (key, mut item) in items {
             let is_full =
@@ -263,11 +256,7 @@ pub struct Followed {
 impl Followed {
     /// Says that nothing has changed after this version.
     pub fn nothing_since(reached: Version) -> Self {
-        Followed {
-            changes: Vec::new(),
-            reached,
-            done: true,
-        }
+        Followed { changes: Vec::new(), reached, done: true }
     }
 }
 
@@ -356,11 +345,7 @@ pub enum Verdict {
     NotFound,
     /// An operation is done, and the item has this version and value now. Longer values than
     /// [`MAX_REMEMBERED_BYTES`] come with the first answer alone, which is `Done`.
-    Operated {
-        version: Version,
-        value: Bytes,
-        content_type: Arc<str>,
-    },
+    Operated { version: Version, value: Bytes, content_type: Arc<str> },
     /// The table's data type refuses the operation, for this reason. `is_wrong`: whatever the state
     /// is.
     NotOperated { why: Arc<str>, is_wrong: bool },

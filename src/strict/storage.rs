@@ -86,11 +86,7 @@ impl Ended {
         {
             self.0.remove(first);
         }
-        self.0.push(EndedTable {
-            table,
-            at_us: dropped.at_us,
-            has_items: !dropped.is_last,
-        });
+        self.0.push(EndedTable { table, at_us: dropped.at_us, has_items: !dropped.is_last });
     }
 
     pub fn is_empty(&self) -> bool {
@@ -162,10 +158,7 @@ pub enum Lack {
     /// no answers.
     Everything,
     /// Those after this key, the remembered answers, and entries up to this index.
-    Items {
-        after: Option<ItemKey>,
-        until: Index,
-    },
+    Items { after: Option<ItemKey>, until: Index },
     /// Remembered answers, and entries up to this index.
     Answers { until: Index },
     /// Entries up to this index: some items may be newer than others.

@@ -121,10 +121,7 @@ impl Response {
             return matches!(self, Response::Refused(_));
         };
         let is_single = |answer: &Response| {
-            matches!(
-                answer,
-                Response::Item(_) | Response::Written { .. } | Response::Refused(_)
-            )
+            matches!(answer, Response::Item(_) | Response::Written { .. } | Response::Refused(_))
         };
         answers.len() == parts && answers.iter().flatten().all(is_single)
     }

@@ -266,10 +266,7 @@ impl HttpTransport {
         let ended = all_ended.recv();
         let patience = Duration::from_millis(STALL_MS + 2 * DRAIN_MS);
         if tokio::time::timeout(patience, ended).await.is_err() {
-            warn!(
-                waited_ms = patience.as_millis(),
-                "peer connections did not close in time"
-            );
+            warn!(waited_ms = patience.as_millis(), "peer connections did not close in time");
         }
     }
 }
@@ -285,18 +282,12 @@ impl Transport for HttpTransport {
     /// [`NodeId::NOBODY`]: its receiver has no name yet.
     fn contact(&self, address: &Address, message: Message) {
         let identity = &self.shared.identity;
-        debug_assert_ne!(
-            *address, identity.address,
-            "a node does not write to itself"
-        );
+        debug_assert_ne!(*address, identity.address, "a node does not write to itself");
         self.shared.post(None, address, message);
     }
 
     fn require(&self, version: u32) {
-        self.shared
-            .identity
-            .oldest
-            .store(version, Ordering::Relaxed);
+        self.shared.identity.oldest.store(version, Ordering::Relaxed);
     }
 
     fn address_of(&self, node: NodeId) -> Option<Address> {
@@ -341,12 +332,7 @@ impl Shared {
     fn post(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
         let bytes = frame::room_for(&message);
         let posted = message.time_left_ms().map(|_| Stopwatch::start());
-        let mut letter = Letter {
-            to,
-            message,
-            bytes,
-            posted,
-        };
+        let mut letter = Letter { to, message, bytes, posted };
         if bytes > frame::HEADER_BYTES + frame::MAX_FRAME_BYTES {
             warn!(%address, ?to, bytes, "a message is too large to send");
             return self.refuse(letter);
@@ -430,11 +416,7 @@ impl Shared {
 
 fn undelivered(letter: Letter, overloaded: bool) -> Input {
     let Letter { to, message, .. } = letter;
-    Input::Undelivered {
-        to: to.unwrap_or(NodeId::NOBODY),
-        message,
-        overloaded,
-    }
+    Input::Undelivered { to: to.unwrap_or(NodeId::NOBODY), message, overloaded }
 }
 
 async fn give_back_refused(shared: Arc<Shared>) {

@@ -88,9 +88,7 @@ pub fn both_sides_talk_and_know_where_to_answer(world: &mut dyn World) {
     let back = back.expect("A has introduced itself");
     assert_eq!(back, world.address("a"));
     let answer = Message::ProbeAnswer { id: MessageId(1) };
-    world
-        .transport("b")
-        .send(NodeId::of("a"), &back, answer.clone());
+    world.transport("b").send(NodeId::of("a"), &back, answer.clone());
     let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
     assert_eq!(arrived(inputs, "b"), [answer]);
 }
@@ -109,9 +107,7 @@ pub fn large_messages_arrive_and_larger_ones_come_back(world: &mut dyn World) {
     let [
         Input::Undelivered {
             to,
-            message: Message::Module {
-                bytes: Some(bytes), ..
-            },
+            message: Message::Module { bytes: Some(bytes), .. },
             overloaded: true,
         },
     ] = &inputs[..]
@@ -137,11 +133,7 @@ pub fn what_nobody_listens_to_comes_back(world: &mut dyn World) {
 
 fn undelivered_to_b(input: Input) -> Message {
     match input {
-        Input::Undelivered {
-            to,
-            message,
-            overloaded: false,
-        } if to == NodeId::of("b") => message,
+        Input::Undelivered { to, message, overloaded: false } if to == NodeId::of("b") => message,
         other => panic!("something undelivered was expected, not {other:?}"),
     }
 }
@@ -196,9 +188,7 @@ pub fn a_full_queue_comes_back_as_overloaded(world: &mut dyn World) {
     let (mut overloaded, mut unreachable) = (Vec::new(), Vec::new());
     for input in inputs {
         let Input::Undelivered {
-            message: Message::Probe { id },
-            overloaded: is_overloaded,
-            ..
+            message: Message::Probe { id }, overloaded: is_overloaded, ..
         } = input
         else {
             panic!("an undelivered probe was expected, not {input:?}");

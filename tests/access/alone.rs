@@ -41,8 +41,6 @@ fn a_key_is_made_without_a_majority_and_the_others_learn_of_it() {
     assert_eq!(takes(&cluster, 0, &key), Ok(()));
     for (index, node) in (0..).zip(&cluster.nodes).skip(1) {
         node.start();
-        eventually("a node that comes back takes the key", || {
-            takes(&cluster, index, &key)
-        });
+        eventually("a node that comes back takes the key", || takes(&cluster, index, &key));
     }
 }

@@ -89,10 +89,7 @@ fn a_page_of_another_site_changes_nothing_unless_it_is_named() {
     http.put(&item("raw", "mine"), "secret").is(204);
     let port = serve(PAGE.replace("PORT", &node.port.to_string()));
     let shown = visit(&browser, port);
-    assert!(
-        shown.contains("form: opaque 0; put: refused; read: refused;"),
-        "{shown}"
-    );
+    assert!(shown.contains("form: opaque 0; put: refused; read: refused;"), "{shown}");
     http.get(&item("raw", "a")).refused(404, "not_found");
     http.get(&item("counts", "a")).refused(404, "not_found");
 

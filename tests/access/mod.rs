@@ -28,8 +28,5 @@ fn run(dir: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> String {
     let output = kinfold(dir, arguments, variables);
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{arguments:?}: {said}");
-    String::from_utf8(output.stdout)
-        .expect("text")
-        .trim()
-        .to_owned()
+    String::from_utf8(output.stdout).expect("text").trim().to_owned()
 }

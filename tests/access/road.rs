@@ -46,19 +46,13 @@ impl Road {
     #[track_caller]
     fn wait_served(&self) {
         let enough = self.served.load(Ordering::Relaxed) + SERVED;
-        until("clients are served", || {
-            self.served.load(Ordering::Relaxed) >= enough
-        });
+        until("clients are served", || self.served.load(Ordering::Relaxed) >= enough);
     }
 
     /// Writes and reads until it is over, as a service does: what fails is repeated where that
     /// is safe, and nothing else is forgiven.
     fn work(&self, name: &str, access: &Access) {
-        let scheme = if access.authorization().is_some() {
-            "https"
-        } else {
-            "http"
-        };
+        let scheme = if access.authorization().is_some() { "https" } else { "http" };
         let seeds = self.cluster.seeds();
         let endpoints: Vec<String> = seeds.iter().map(|at| format!("{scheme}://{at}")).collect();
         let client = Client::with_access(&endpoints.join(","), DEFAULT_TIMEOUT, access);
@@ -94,9 +88,7 @@ impl Road {
     fn counted(&self, index: usize, name: &str) -> f64 {
         let metrics = self.cluster.at(index).get("/metrics").is(200).text();
         let lines = metrics.lines().filter(|line| line.starts_with(name));
-        lines
-            .filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok())
-            .sum()
+        lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
     }
 
     /// What the members say about themselves.
@@ -136,11 +128,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         over: AtomicBool::new(false),
     };
     run(&dir, &["access", "init"], &[]);
-    run(
-        &dir,
-        &["access", "certificates", "127.0.0.1,localhost"],
-        &[],
-    );
+    run(&dir, &["access", "certificates", "127.0.0.1,localhost"], &[]);
     let warning = road.section("warn", &tls(&road.cluster, false));
 
     // Nobody has a key yet, and everybody is served.
@@ -162,29 +150,15 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     let all = "read,write,define,operate,observe,grant:*";
     let admin = run(
         &dir,
-        &[
-            "access",
-            "create",
-            "admin",
-            "--allow",
-            all,
-            "--secret-file",
-            "kinfold.secret",
-        ],
+        &["access", "create", "admin", "--allow", all, "--secret-file", "kinfold.secret"],
         &at_node,
     );
     let as_admin = [&at_node[..], &[("KINFOLD_KEY", admin.as_str())]].concat();
     let create = |name: &str, allow: &str| {
-        run(
-            &dir,
-            &["access", "create", name, "--allow", allow],
-            &as_admin,
-        )
+        run(&dir, &["access", "create", name, "--allow", allow], &as_admin)
     };
     let service = create("service", "read,write:notes");
-    let believing = Access::default()
-        .with_authorities(ca.as_ref())
-        .expect("authorities");
+    let believing = Access::default().with_authorities(ca.as_ref()).expect("authorities");
     let with_key = |key: &str| believing.clone().with_key(key).expect("a key");
     road.access = with_key(&service);
     for node in &road.cluster.nodes {
@@ -198,9 +172,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         (0..3).for_each(|index| road.restart_with(index, &enforcing));
     });
     let stranger = Http::with_access(&endpoint, &believing);
-    stranger
-        .get("/v1/tables/notes/items/a")
-        .refused(401, "unauthenticated");
+    stranger.get("/v1/tables/notes/items/a").refused(401, "unauthenticated");
     let plain = Http::at(&[road.cluster.seeds()[0].clone()]);
     let plain_endpoint = format!("http://{}", road.cluster.seeds()[0]);
     plain.get("/healthz").refused(400, "tls_required");
@@ -208,24 +180,16 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     let config = dir.join("a/node.toml");
     let config = config.to_str().expect("text");
     run(&dir, &["cluster", "ready"], &[("KINFOLD_CONFIG", config)]);
-    let unaware = kinfold(
-        &dir,
-        &["cluster", "ready"],
-        &[("KINFOLD_ENDPOINT", &plain_endpoint)],
-    );
+    let unaware = kinfold(&dir, &["cluster", "ready"], &[("KINFOLD_ENDPOINT", &plain_endpoint)]);
     assert!(!unaware.status.success(), "TLS is required");
     run(&dir, &["backup", "all.backup"], &as_admin);
     assert_eq!(road.counted(0, "kinfold_unproven_peers_total"), 0.0);
-    assert_eq!(
-        road.counted(0, "kinfold_plain_connections_total{from=\"this_node\"}"),
-        0.0
-    );
+    assert_eq!(road.counted(0, "kinfold_plain_connections_total{from=\"this_node\"}"), 0.0);
 
     // A key is revoked, and opens nothing at any node.
     let old = create("old", "read:notes");
     let was = Http::with_access(&endpoint, &with_key(&old));
-    was.get("/v1/tables/notes/items/none")
-        .refused(404, "not_found");
+    was.get("/v1/tables/notes/items/none").refused(404, "not_found");
     run(&dir, &["access", "revoke", "old"], &as_admin);
     for node in &road.cluster.nodes {
         let endpoint = format!("https://{}", node.address());
@@ -233,22 +197,14 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         until("the node knows that it is revoked", || {
             was.get("/v1/tables/notes/items/none").status.as_u16() == 401
         });
-        was.get("/v1/tables/notes/items/none")
-            .refused(401, "revoked");
+        was.get("/v1/tables/notes/items/none").refused(401, "revoked");
         // Whoever asks why the service gets 401 finds the key's name there, and not a line for each.
         // A thread of its own writes the log.
-        until("the log has it", || {
-            node.said().contains("code=\"revoked\"")
-        });
+        until("the log has it", || node.said().contains("code=\"revoked\""));
         let said = node.said();
-        let mut lines = said
-            .lines()
-            .filter(|line| line.contains("a client is refused"));
+        let mut lines = said.lines().filter(|line| line.contains("a client is refused"));
         let line = lines.find(|line| line.contains("revoked"));
-        assert!(
-            line.is_some_and(|line| line.contains("(\"old\")")),
-            "{line:?}"
-        );
+        assert!(line.is_some_and(|line| line.contains("(\"old\")")), "{line:?}");
         assert_eq!(lines.filter(|line| line.contains("revoked")).count(), 0);
     }
 
@@ -264,9 +220,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
             let same = held.iter().all(|one| *one == held[0]);
             let whole = held[0].as_array().map(Vec::len) == Some(count);
             let other = first.is_none_or(|first| held[0][0] != *first);
-            (same && whole && other)
-                .then(|| held[0][0].clone())
-                .ok_or_else(|| format!("{held:?}"))
+            (same && whole && other).then(|| held[0][0].clone()).ok_or_else(|| format!("{held:?}"))
         })
     };
     road.while_served("exchange", &road.access, || {
@@ -289,16 +243,10 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     for end in ["pem", "key"] {
         fs::remove_file(dir.join(format!("certificates/127.0.0.1.{end}"))).expect("it was there");
     }
-    run(
-        &dir,
-        &["access", "certificates", "127.0.0.1,localhost"],
-        &[],
-    );
+    run(&dir, &["access", "certificates", "127.0.0.1,localhost"], &[]);
     eventually("the new one is shown", || {
         let days_now = road.counted(0, "kinfold_certificate_days_left");
-        (days_now > days)
-            .then_some(())
-            .ok_or_else(|| days_now.to_string())
+        (days_now > days).then_some(()).ok_or_else(|| days_now.to_string())
     });
 
     // A node that holds another secret stays out, and says what to do.
@@ -341,10 +289,7 @@ fn what_cannot_be_meant_does_not_start() {
         ("mode = \"enforce\"\n".to_owned(), "access.secret_file"),
         (secret("nowhere") + "mode = \"warn\"\n", "cannot be read"),
         (secret("open.secret") + "mode = \"warn\"\n", "chmod 600"),
-        (
-            "origins = [\"shop.example\"]\n".to_owned(),
-            "access.origins",
-        ),
+        ("origins = [\"shop.example\"]\n".to_owned(), "access.origins"),
     ] {
         node.configure(&cluster.seeds(), &format!("{TABLE}[access]\n{access}"));
         node.start();
@@ -358,8 +303,5 @@ fn what_cannot_be_meant_does_not_start() {
     assert!(!again.status.success());
     let shown = kinfold(dir, &["table", "list", "--key", "kf_secret"], &[]);
     let said = String::from_utf8_lossy(&shown.stderr).into_owned();
-    assert!(
-        said.contains("revoke it") && !said.contains("kf_secret"),
-        "{said}"
-    );
+    assert!(said.contains("revoke it") && !said.contains("kf_secret"), "{said}");
 }

@@ -27,14 +27,7 @@ fn a_secure_play_cluster_is_ready_to_be_tried() {
     let text = |value: &Value| value.as_str().expect("text").to_owned();
     let endpoint = text(&told["nodes"][1]["endpoint"]);
     let (ca, key_file) = (text(&told["ca"]), text(&told["key_file"]));
-    let common = [
-        "--endpoint",
-        &endpoint,
-        "--ca",
-        &ca,
-        "--key-file",
-        &key_file,
-    ];
+    let common = ["--endpoint", &endpoint, "--ca", &ca, "--key-file", &key_file];
     let with = |arguments: &[&str]| run(dir.path(), &[arguments, &common].concat(), &[]);
     with(&["put", "profiles", "ann", "{\"name\":\"Ann\"}"]);
     assert!(with(&["get", "profiles", "ann"]).contains("Ann"));
@@ -58,12 +51,7 @@ fn a_secure_play_cluster_is_ready_to_be_tried() {
     // As it is printed for curl.
     let curl = text(&told["curl_config"]);
     let asked = Command::new("curl")
-        .args([
-            "-s",
-            "-K",
-            &curl,
-            &format!("{endpoint}/v1/tables/profiles/items/ann"),
-        ])
+        .args(["-s", "-K", &curl, &format!("{endpoint}/v1/tables/profiles/items/ann")])
         .output();
     if let Ok(asked) = asked {
         assert_eq!(asked.stdout, b"{\"name\":\"Ann\"}");

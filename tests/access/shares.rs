@@ -22,9 +22,7 @@ fn who_has_used_its_share_at_one_node_has_used_it_at_all() {
     assert!(detail.contains("bytes_per_second"), "{detail}");
     // Nobody has used the others, and they refuse as well.
     for node in [1, 2] {
-        until("the others have heard of it", || {
-            put(node, 1).status.as_u16() == 429
-        });
+        until("the others have heard of it", || put(node, 1).status.as_u16() == 429);
     }
     // Other tables notice nothing.
     for node in 0..3 {

@@ -49,10 +49,7 @@ fn killed_runs_go_on_and_leave_a_whole_file() {
     assert_eq!(checked["items"], json!(ITEMS));
 
     // The same of one that adds to a file.
-    cluster
-        .at(0)
-        .put(&item("profiles", "p0"), "changed")
-        .is(204);
+    cluster.at(0).put(&item("profiles", "p0"), "changed").is(204);
     let before = fs::read(place.file()).expect("a file");
     freeze();
     let mut run = place.spawn(&["backup", "all.backup"]);
@@ -61,11 +58,7 @@ fn killed_runs_go_on_and_leave_a_whole_file() {
     wait(&mut run);
     thaw();
     assert!(cluster.settle());
-    assert_eq!(
-        fs::read(place.file()).expect("a file"),
-        before,
-        "it was not touched"
-    );
+    assert_eq!(fs::read(place.file()).expect("a file"), before, "it was not touched");
     let ran = place.run(&["backup", "all.backup"], 0);
     assert_eq!(ran["changed"], 1);
 }
@@ -90,26 +83,16 @@ fn what_a_killed_run_left_stops_no_later_one() {
     // A place in a table that cannot be gone on from, whatever the reason.
     half_way(&mut place);
     let ran = place.run(&["backup", "all.backup"], 0);
-    assert_eq!(
-        (&ran["items"], &ran["resumed"]),
-        (&json!(ITEMS), &json!(false))
-    );
+    assert_eq!((&ran["items"], &ran["resumed"]), (&json!(ITEMS), &json!(false)));
     fs::remove_file(place.file()).expect("it goes");
 
     // A table that was made anew meanwhile.
     half_way(&mut place);
     let table = "/v1/tables/profiles";
     let definition = cluster.at(0).get(table).document();
-    cluster
-        .at(0)
-        .delete(&format!("{table}?confirm=profiles"))
-        .is(204);
+    cluster.at(0).delete(&format!("{table}?confirm=profiles")).is(204);
     let json = json!({"reconciler": definition["reconciler"]}).to_string();
-    let request = with(
-        Request::put(table, json),
-        "content-type",
-        "application/json",
-    );
+    let request = with(Request::put(table, json), "content-type", "application/json");
     cluster.at(0).send(request).is(201);
     cluster.at(0).put(&item("profiles", "new"), "value").is(204);
     let ran = place.run(&["backup", "all.backup"], 0);
@@ -117,10 +100,7 @@ fn what_a_killed_run_left_stops_no_later_one() {
 
     // What no database is, or one of a later release.
     let newer = fs::read(place.file()).expect("a file");
-    for left in [
-        &b"zeros, as a crash leaves them, or something else"[..],
-        &newer,
-    ] {
+    for left in [&b"zeros, as a crash leaves them, or something else"[..], &newer] {
         fs::write(&partial, left).expect("written");
         if let Ok(left) = Connection::open(&partial) {
             // The first one is none.
@@ -147,9 +127,7 @@ fn a_clock_that_is_wrong_once_takes_no_earlier_state_away() {
         answers: |said| {
             let mut said = said.to_vec();
             let date = b"\r\ndate: Fri, 01 Jan 2100 00:00:00 GMT";
-            let mut lines = said
-                .windows(8)
-                .take_while(|_| said.starts_with(b"HTTP/1.1"));
+            let mut lines = said.windows(8).take_while(|_| said.starts_with(b"HTTP/1.1"));
             if let Some(at) = lines.position(|line| line == &date[..8]) {
                 said[at..at + date.len()].copy_from_slice(date);
             }
@@ -179,16 +157,8 @@ fn a_killed_restore_leaves_a_closed_table_and_goes_on() {
     let first = query(&place.file(), "SELECT finished_at FROM backups").remove(0);
     let table = "/v1/tables/profiles?confirm=profiles";
     cluster.at(0).delete(table).is(204);
-    let restore = [
-        "restore",
-        "all.backup",
-        "--table",
-        "profiles",
-        "--as",
-        "profiles",
-        "--at",
-        &first,
-    ];
+    let restore =
+        ["restore", "all.backup", "--table", "profiles", "--as", "profiles", "--at", &first];
     place.killed_at("PUT /v1/tables/profiles/copies", &cluster, &restore);
     // Nobody can take it for whole.
     let path = item("profiles", "p0");
@@ -200,10 +170,7 @@ fn a_killed_restore_leaves_a_closed_table_and_goes_on() {
     let all = ["restore", "all.backup", "--all", "--at", &first];
     place.fails(&all, 1, "profiles is being restored");
     let ran = place.run(&["backup", "all.backup"], 0);
-    assert_eq!(
-        (&ran["missing"], &ran["items"]),
-        (&json!([]), &json!(ITEMS + 1))
-    );
+    assert_eq!((&ran["missing"], &ran["items"]), (&json!([]), &json!(ITEMS + 1)));
     place.run(&restore, 0);
     assert_eq!(items(&cluster, "profiles").len(), 2 * ITEMS);
 }
@@ -231,24 +198,14 @@ fn without_a_majority_a_run_names_what_it_could_not_read() {
     place.run(&["backup", "all.backup"], 0);
     cluster.nodes[2].kill9();
     cluster.wait_seen(0, 2, false);
-    place.fails(
-        &["backup", "all.backup", "--full"],
-        5,
-        "too few owners of table",
-    );
+    place.fails(&["backup", "all.backup", "--full"], 5, "too few owners of table");
     place.run(&["backup", "verify", "all.backup"], 0);
     let taken = place.run(&["backup", "alone.backup", "--r", "1"], 0);
     assert_eq!(taken["items"], json!(ITEMS));
     let alone = place.dir.path().join("alone.backup");
-    assert_eq!(
-        query(&alone, "SELECT DISTINCT owners_read FROM tables"),
-        ["1"]
-    );
+    assert_eq!(query(&alone, "SELECT DISTINCT owners_read FROM tables"), ["1"]);
     // What one owner adds up to is not what the next run may build on.
-    assert_eq!(
-        query(&alone, "SELECT value FROM notes WHERE name = 'sums_of'"),
-        ["{}"]
-    );
+    assert_eq!(query(&alone, "SELECT value FROM notes WHERE name = 'sums_of'"), ["{}"]);
 }
 
 #[test]
@@ -258,20 +215,10 @@ fn what_is_damaged_is_named_and_not_restored() {
     let whole = fs::read(place.file()).expect("a file");
     place
         .sql()
-        .execute(
-            "UPDATE items SET value = 'b' || substr(value, 2) WHERE partition_key = 'p7'",
-            [],
-        )
+        .execute("UPDATE items SET value = 'b' || substr(value, 2) WHERE partition_key = 'p7'", [])
         .expect("changed");
     place.fails(&["backup", "verify", "all.backup"], 1, "damaged");
-    let restore = [
-        "restore",
-        "all.backup",
-        "--table",
-        "profiles",
-        "--as",
-        "back",
-    ];
+    let restore = ["restore", "all.backup", "--table", "profiles", "--as", "back"];
     place.fails(&restore, 1, "profiles/p7");
     cluster.at(0).get("/v1/tables/back").is(404);
     let restored = place.run(&[&restore[..], &["--skip-damaged"]].concat(), 0);
@@ -314,14 +261,7 @@ fn what_is_damaged_is_named_and_not_restored() {
     fs::write(place.file(), &whole).expect("written");
     let module = "UPDATE modules SET module = zeroblob(length(module))";
     place.sql().execute(module, []).expect("changed");
-    let again = [
-        "restore",
-        "all.backup",
-        "--table",
-        "profiles",
-        "--as",
-        "again",
-    ];
+    let again = ["restore", "all.backup", "--table", "profiles", "--as", "again"];
     place.fails(&again, 1, "module");
     cluster.at(0).get("/v1/tables/again").is(404);
 
@@ -333,18 +273,11 @@ fn what_is_damaged_is_named_and_not_restored() {
         .chunks(page_bytes)
         .rposition(|page| page.windows(64).any(|bytes| bytes == [b'a'; 64]))
         .expect("a page with values");
-    let mut file = fs::OpenOptions::new()
-        .write(true)
-        .open(place.file())
-        .expect("a file");
-    file.seek(SeekFrom::Start((page * page_bytes) as u64))
-        .expect("found");
+    let mut file = fs::OpenOptions::new().write(true).open(place.file()).expect("a file");
+    file.seek(SeekFrom::Start((page * page_bytes) as u64)).expect("found");
     file.write_all(&[0x5a; 4096]).expect("written");
     drop(file);
-    let output = place
-        .command(&["backup", "verify", "all.backup"])
-        .output()
-        .expect("it runs");
+    let output = place.command(&["backup", "verify", "all.backup"]).output().expect("it runs");
     assert_eq!(output.status.code(), Some(1));
     let shown = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(shown.contains("profiles/p"), "{shown}");
@@ -354,20 +287,13 @@ fn what_is_damaged_is_named_and_not_restored() {
 fn files_that_are_no_backups_stay_as_they_are() {
     let cluster = Cluster::start(1, Plan::default());
     let place = Place::new(&cluster);
-    for (name, bytes) in [
-        (
-            "notes.txt",
-            &b"do not lose me, please, I am no database"[..],
-        ),
-        ("short", b"x"),
-    ] {
+    for (name, bytes) in
+        [("notes.txt", &b"do not lose me, please, I am no database"[..]), ("short", b"x")]
+    {
         fs::write(place.dir.path().join(name), bytes).expect("written");
         place.fails(&["backup", name], 1, "no backup");
         place.fails(&["backup", "verify", name], 1, "no backup");
-        assert_eq!(
-            fs::read(place.dir.path().join(name)).expect("a file"),
-            bytes
-        );
+        assert_eq!(fs::read(place.dir.path().join(name)).expect("a file"), bytes);
     }
     let other = place.dir.path().join("other.db");
     rusqlite::Connection::open(&other)
@@ -377,10 +303,7 @@ fn files_that_are_no_backups_stay_as_they_are() {
     assert_eq!(query(&other, "SELECT a FROM t"), ["7"]);
     place.fails(&["restore", "nowhere", "--all"], 1, "nowhere");
     place.run(&["backup", "all.backup"], 0);
-    place
-        .sql()
-        .execute_batch("PRAGMA user_version = 2")
-        .expect("set");
+    place.sql().execute_batch("PRAGMA user_version = 2").expect("set");
     place.fails(&["backup", "all.backup"], 1, "newer kinfold");
     place.fails(&["backup", "nowhere/all.backup"], 1, "nowhere");
 }
@@ -401,17 +324,9 @@ fn a_full_disk_costs_nothing_of_the_file() {
         place.endpoints
     );
     let mut shell = Command::new("bash");
-    let output = shell
-        .args(["-c", &limited])
-        .current_dir(place.dir.path())
-        .output()
-        .expect("runs");
+    let output = shell.args(["-c", &limited]).current_dir(place.dir.path()).output().expect("runs");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    assert_eq!(
-        fs::read(place.file()).expect("a file"),
-        before,
-        "it was not touched"
-    );
+    assert_eq!(fs::read(place.file()).expect("a file"), before, "it was not touched");
     let ran = place.run(&["backup", "all.backup"], 0);
     assert_eq!(ran["items"], json!(2 * ITEMS));
     place.run(&["backup", "verify", "all.backup"], 0);

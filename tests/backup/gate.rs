@@ -48,10 +48,7 @@ pub struct Way {
 
 impl Default for Way {
     fn default() -> Self {
-        Way {
-            stops: Box::new(|_| None),
-            answers: <[u8]>::to_vec,
-        }
+        Way { stops: Box::new(|_| None), answers: <[u8]>::to_vec }
     }
 }
 

@@ -46,10 +46,7 @@ struct Place {
 impl Place {
     fn new(cluster: &Cluster) -> Self {
         crate::common::use_batch_scheduling();
-        Place {
-            dir: tempfile::tempdir().expect("a folder"),
-            endpoints: cluster.seeds().join(","),
-        }
+        Place { dir: tempfile::tempdir().expect("a folder"), endpoints: cluster.seeds().join(",") }
     }
 
     fn file(&self) -> PathBuf {
@@ -75,11 +72,7 @@ impl Place {
         let output = self.command(arguments).output().expect("it runs");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
         let shown = String::from_utf8_lossy(&output.stdout).into_owned();
-        assert_eq!(
-            output.status.code(),
-            Some(code),
-            "{arguments:?}: {shown}{said}"
-        );
+        assert_eq!(output.status.code(), Some(code), "{arguments:?}: {shown}{said}");
         match code {
             0 => serde_json::from_str(&shown).unwrap_or_else(|_| panic!("{shown}")),
             _ => Value::String(said),

@@ -12,9 +12,7 @@ use crate::common::{Cluster, Expect, KINFOLD, Plan, eventually, free_port, item,
 
 /// The shell blocks of a page, in their order.
 fn blocks(page: &str) -> Vec<String> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("docs")
-        .join(page);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     let text = fs::read_to_string(path).expect("a page");
     let mut blocks = Vec::new();
     let mut block: Option<String> = None;
@@ -54,13 +52,8 @@ fn shell(folder: &Path, endpoints: &str, script: &str) -> Command {
 #[test]
 fn a_service_comes_back_from_one_file_as_the_page_says() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
-    cluster
-        .at(0)
-        .put(&item("profiles", "alice"), "Alice")
-        .is(204);
-    cluster
-        .at(0)
-        .operate(&item("carts", "alice"), json!({"add": "apple"}));
+    cluster.at(0).put(&item("profiles", "alice"), "Alice").is(204);
+    cluster.at(0).operate(&item("carts", "alice"), json!({"add": "apple"}));
     let place = Place::new(&cluster);
     place.run(&["backup", "all.backup"], 0);
     drop(cluster);
@@ -78,39 +71,21 @@ fn a_service_comes_back_from_one_file_as_the_page_says() {
         );
         fs::write(folder.join(format!("{name}.toml")), config).expect("written");
     }
-    let endpoints: Vec<String> = ports
-        .iter()
-        .map(|port| format!("http://127.0.0.1:{port}"))
-        .collect();
+    let endpoints: Vec<String> =
+        ports.iter().map(|port| format!("http://127.0.0.1:{port}")).collect();
     let endpoints = endpoints.join(",");
-    let secret = shell(folder, &endpoints, "kinfold access init")
-        .output()
-        .expect("runs");
+    let secret = shell(folder, &endpoints, "kinfold access init").output().expect("runs");
     assert!(secret.status.success(), "{secret:?}");
     assert!(folder.join("kinfold.secret").exists(), "{secret:?}");
 
     let steps = blocks("disaster.md");
-    let [
-        check,
-        start,
-        serves,
-        key,
-        wait_for_all,
-        restore,
-        look,
-        again,
-        end,
-    ] = &steps[..]
-    else {
+    let [check, start, serves, key, wait_for_all, restore, look, again, end] = &steps[..] else {
         panic!("the page has other steps: {steps:?}");
     };
     let run = |script: &str| {
         let output = shell(folder, &endpoints, script).output().expect("it runs");
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        (
-            output.status.success(),
-            String::from_utf8_lossy(&output.stdout).into_owned() + &said,
-        )
+        (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned() + &said)
     };
     let (is_fine, said) = run(check);
     assert!(is_fine, "{check}: {said}");
@@ -137,13 +112,8 @@ fn a_service_comes_back_from_one_file_as_the_page_says() {
         let (is_fine, said) = run(&format!("{shown}\n{step}"));
         assert!(is_fine, "{step}: {said}");
     }
-    let (_, alice) = run(&format!(
-        "{shown}\nkinfold get profiles alice; kinfold get carts alice"
-    ));
-    assert!(
-        alice.contains("Alice") && alice.contains(r#"{"apple":1}"#),
-        "{alice}"
-    );
+    let (_, alice) = run(&format!("{shown}\nkinfold get profiles alice; kinfold get carts alice"));
+    assert!(alice.contains("Alice") && alice.contains(r#"{"apple":1}"#), "{alice}");
     // Into a new table, who may define and write restores what they may not read.
     let (is_fine, said) = run(&format!(
         "{shown}
@@ -164,28 +134,18 @@ fn a_service_comes_back_from_one_file_as_the_page_says() {
 
 #[test]
 fn anyone_can_look_into_the_file_as_the_page_says() {
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[tables.profiles]\nn = 1\nreconciler = \"lww\"\n"),
-    );
+    let cluster = Cluster::start(1, Plan::with("[tables.profiles]\nn = 1\nreconciler = \"lww\"\n"));
     let path = item("profiles", "alice");
     cluster.at(0).put(&path, r#"{"name":"Alice"}"#).is(204);
     let place = Place::new(&cluster);
     place.run(&["backup", "all.backup"], 0);
     let queries = blocks("backups.md");
-    let queries = queries
-        .iter()
-        .find(|block| block.contains("sqlite3"))
-        .expect("queries");
+    let queries = queries.iter().find(|block| block.contains("sqlite3")).expect("queries");
     for query in queries.lines() {
         let sql = query.split('"').nth(1).expect("a query");
         let rows = super::query(&place.file(), sql);
         assert!(
-            rows.join(" ").contains(if sql.contains("count") {
-                "profiles|1"
-            } else {
-                "Alice"
-            }),
+            rows.join(" ").contains(if sql.contains("count") { "profiles|1" } else { "Alice" }),
             "{sql}: {rows:?}"
         );
     }
@@ -206,21 +166,12 @@ fn look_with_duckdb(place: &Place) {
     let packages = "import duckdb, duckdb_extension_sqlite_scanner";
     let has_it = Command::new(&python).args(["-c", packages]).output();
     if !has_it.is_ok_and(|output| output.status.success()) {
-        skipped(&format!(
-            "{python} lacks duckdb and duckdb-extension-sqlite-scanner"
-        ));
+        skipped(&format!("{python} lacks duckdb and duckdb-extension-sqlite-scanner"));
         return;
     }
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/backup/look.py");
-    let output = Command::new(python)
-        .arg(script)
-        .arg(place.file())
-        .output()
-        .expect("it runs");
+    let output = Command::new(python).arg(script).arg(place.file()).output().expect("it runs");
     let shown = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(output.status.success(), "{output:?}");
-    assert!(
-        shown.contains("items 1") && shown.contains("Alice"),
-        "{shown}"
-    );
+    assert!(shown.contains("items 1") && shown.contains("Alice"), "{shown}");
 }

@@ -51,14 +51,10 @@ fn every_moment_that_is_restored_adds_up() {
         |table: &str, account: u64| format!("{}/operations", item(table, account.to_string()));
     crate::strict::wait_whole(&cluster.nodes[0]);
     for (bank, account) in accounts() {
-        node.post(&operations(bank, account), r#"{"set":100,"min":0}"#)
-            .is(200);
+        node.post(&operations(bank, account), r#"{"set":100,"min":0}"#).is(200);
     }
-    let (moves, is_over, mut times) = (
-        AtomicU64::new(0),
-        AtomicBool::new(false),
-        vec![moment(node)],
-    );
+    let (moves, is_over, mut times) =
+        (AtomicU64::new(0), AtomicBool::new(false), vec![moment(node)]);
     std::thread::scope(|scope| {
         let _closing = scopeguard::guard((), |()| is_over.store(true, Ordering::Relaxed));
         for teller in 0..3 {
@@ -98,50 +94,21 @@ fn every_moment_that_is_restored_adds_up() {
     for (nth, at) in times.iter().enumerate() {
         let accounts = BANKS.map(|bank| {
             let name = format!("{bank}{nth}");
-            let restored = place.run(
-                &[
-                    "restore",
-                    "all.backup",
-                    "--table",
-                    bank,
-                    "--as",
-                    &name,
-                    "--at",
-                    at,
-                ],
-                0,
-            );
+            let restored = place
+                .run(&["restore", "all.backup", "--table", bank, "--as", &name, "--at", at], 0);
             assert_eq!(restored["tables"][0]["items"], 6, "{restored}");
             let money = |account: u64| {
-                node.get(&item(&name, account.to_string()))
-                    .is(200)
-                    .document()
-                    .as_i64()
+                node.get(&item(&name, account.to_string())).is(200).document().as_i64()
             };
             (0..6).filter_map(money).collect::<Vec<i64>>()
         });
-        assert_eq!(
-            accounts.iter().flatten().sum::<i64>(),
-            1_200,
-            "at {at}: {accounts:?}"
-        );
+        assert_eq!(accounts.iter().flatten().sum::<i64>(), 1_200, "at {at}: {accounts:?}");
         assert!(nth > 0 || accounts.iter().flatten().all(|money| *money == 100));
         seen.insert(accounts);
     }
     assert!(seen.len() > 2, "{seen:?}");
     // The bound is a part of the state, which clients never see.
-    node.post(&operations("north0", 0), r#"{"add":-101}"#)
-        .is(409);
-    place.run(
-        &[
-            "restore",
-            "all.backup",
-            "--table",
-            "north",
-            "--as",
-            "newest",
-        ],
-        0,
-    );
+    node.post(&operations("north0", 0), r#"{"add":-101}"#).is(409);
+    place.run(&["restore", "all.backup", "--table", "north", "--as", "newest"], 0);
     node.get(&item("newest", "9")).is(200);
 }

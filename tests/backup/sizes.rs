@@ -12,17 +12,11 @@ const VERSION_BYTES: usize = 1_000_000;
 
 #[test]
 fn an_item_of_any_size_comes_back() {
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[tables.notes]\nn = 1\n[tables.other]\nn = 1\n"),
-    );
+    let cluster = Cluster::start(1, Plan::with("[tables.notes]\nn = 1\n[tables.other]\nn = 1\n"));
     let place = Place::new(&cluster);
     let large = item("notes", "large");
     for letter in (b'a'..).take(VERSIONS) {
-        cluster
-            .at(0)
-            .put(&large, vec![letter; VERSION_BYTES])
-            .is(204);
+        cluster.at(0).put(&large, vec![letter; VERSION_BYTES]).is(204);
     }
     // One that came first, and some behind: all travel beside the large one.
     for key in ["a", "b", "z"] {
@@ -32,10 +26,7 @@ fn an_item_of_any_size_comes_back() {
     place.run(&["backup", "all.backup"], 0);
     place.run(&["backup", "verify", "all.backup"], 0);
     let other = Cluster::start(1, Plan::default());
-    let back = Place {
-        endpoints: other.seeds().join(","),
-        ..place
-    };
+    let back = Place { endpoints: other.seeds().join(","), ..place };
     let restored = back.run(&["restore", "all.backup", "--all"], 0);
     assert_eq!(restored["failed"], json!([]));
     assert_eq!(other.at(0).siblings(&large).len(), VERSIONS);
@@ -44,10 +35,7 @@ fn an_item_of_any_size_comes_back() {
 
 #[test]
 fn what_a_cluster_refuses_is_named_and_keeps_nothing_else_closed() {
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[tables.notes]\nn = 1\n[tables.other]\nn = 1\n"),
-    );
+    let cluster = Cluster::start(1, Plan::with("[tables.notes]\nn = 1\n[tables.other]\nn = 1\n"));
     let place = Place::new(&cluster);
     for number in 0..20 {
         let path = item("notes", format!("n{number}"));
@@ -67,14 +55,8 @@ fn what_a_cluster_refuses_is_named_and_keeps_nothing_else_closed() {
         stops: Box::new(|said| (body_bytes(said) > 4_000).then_some(TOO_LONG)),
         ..Way::default()
     };
-    let behind = Place {
-        endpoints: proxy.open(&cluster),
-        ..place
-    };
-    let output = behind
-        .command(&["restore", "all.backup", "--all"])
-        .output()
-        .expect("it runs");
+    let behind = Place { endpoints: proxy.open(&cluster), ..place };
+    let output = behind.command(&["restore", "all.backup", "--all"]).output().expect("it runs");
     assert_eq!(output.status.code(), Some(1), "{output:?}");
     let shown: serde_json::Value = serde_json::from_slice(&output.stdout).expect("a report");
     assert_eq!(shown["refused"][0]["name"], "notes/large", "{shown}");

@@ -28,10 +28,8 @@ fn strict_items_keep_their_versions() {
     let node = cluster.at(0);
     let place = Place::new(&cluster);
     for number in 0..30 {
-        node.put(&item("locks", format!("k{number}")), "first")
-            .is(204);
-        node.put(&format!("/v1/tables/orders/items/alice/{number}"), "x")
-            .is(204);
+        node.put(&item("locks", format!("k{number}")), "first").is(204);
+        node.put(&format!("/v1/tables/orders/items/alice/{number}"), "x").is(204);
     }
     let add = |table: &str| {
         let path = format!("{}/operations", item(table, "n"));
@@ -43,11 +41,7 @@ fn strict_items_keep_their_versions() {
     let changed = node.put(&item("locks", "k7"), "second").is(204);
     node.delete(&item("locks", "k8")).is(204);
     let next = place.run(&["backup", "all.backup"], 0);
-    assert_eq!(
-        (&next["changed"], &next["gone"]),
-        (&1.into(), &1.into()),
-        "{next}"
-    );
+    assert_eq!((&next["changed"], &next["gone"]), (&1.into(), &1.into()), "{next}");
     place.run(&["backup", "verify", "all.backup"], 0);
 
     let restore = |from: &str, to: &str| {
@@ -55,18 +49,12 @@ fn strict_items_keep_their_versions() {
     };
     restore("locks", "again");
     let again = node.get(&item("again", "k7")).is(200);
-    assert_eq!(
-        (again.text(), version(&again)),
-        ("second".to_owned(), version(&changed))
-    );
+    assert_eq!((again.text(), version(&again)), ("second".to_owned(), version(&changed)));
     node.get(&item("again", "k8")).refused(404, "not_found");
     assert!(version(&node.put(&item("again", "k7"), "third").is(204)) > version(&again));
     restore("numbers", "sums");
     let sum = node.get(&item("sums", "n")).is(200);
-    assert_eq!(
-        (sum.text(), version(&sum)),
-        ("7".to_owned(), version(&seven))
-    );
+    assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&seven)));
     assert_eq!(add("sums").text(), "14");
 
     // Under a name that was used before, no version comes twice.
@@ -78,16 +66,7 @@ fn strict_items_keep_their_versions() {
     assert!(version(&back) > version(&last));
     // Into a live table, writes do the same.
     node.put(&item("locks", "k7"), "wrong").is(204);
-    let into = [
-        "restore",
-        "all.backup",
-        "--table",
-        "locks",
-        "--key",
-        "k7",
-        "--into",
-        "locks",
-    ];
+    let into = ["restore", "all.backup", "--table", "locks", "--key", "k7", "--into", "locks"];
     place.run(&into, 0);
     let right = node.get(&item("locks", "k7")).is(200);
     assert_eq!(right.text(), "second");

@@ -25,19 +25,9 @@ fn fill(cluster: &Cluster) {
         "application/json",
     );
     put("profiles", b"\xff\x00\x01", b"\x00\xff", "image/png");
-    put(
-        "profiles",
-        "zoë/ü".as_bytes(),
-        "ü\u{0}x".as_bytes(),
-        "text/plain",
-    );
+    put("profiles", "zoë/ü".as_bytes(), "ü\u{0}x".as_bytes(), "text/plain");
     put("profiles", b"empty", b"", "text/plain");
-    put(
-        "profiles",
-        b"'; drop table items; --",
-        b"<b>bold</b>",
-        "text/html",
-    );
+    put("profiles", b"'; drop table items; --", b"<b>bold</b>", "text/html");
     put("raw", b"conflict", b"left", "text/plain");
     let right = Request::put(item("raw", "conflict"), "right");
     let right = with(right, "content-type", "text/plain");
@@ -54,16 +44,9 @@ fn fill(cluster: &Cluster) {
         let request = with(request, "content-type", "application/json");
         cluster.at(node).send(request).is(204);
     }
-    cluster.at(0).operate(
-        &item("carts", "alice"),
-        json!({"add": "apple", "quantity": 2}),
-    );
-    cluster
-        .at(1)
-        .operate(&item("carts", "alice"), json!({"add": "pear"}));
-    cluster
-        .at(2)
-        .operate(&item("counters", "visits"), json!({"add": 7}));
+    cluster.at(0).operate(&item("carts", "alice"), json!({"add": "apple", "quantity": 2}));
+    cluster.at(1).operate(&item("carts", "alice"), json!({"add": "pear"}));
+    cluster.at(2).operate(&item("counters", "visits"), json!({"add": 7}));
     cluster.at(0).put(&item("raw", "deleted"), "x").is(204);
     cluster.at(0).delete(&item("raw", "deleted")).is(204);
 }
@@ -75,11 +58,7 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
     let place = Place::new(&cluster);
     let file = place.file();
     let ran = place.run(&["backup", "all.backup"], 0);
-    assert_eq!(
-        (&ran["items"], &ran["gone"]),
-        (&json!(14), &json!(0)),
-        "{ran}"
-    );
+    assert_eq!((&ran["items"], &ran["gone"]), (&json!(14), &json!(0)), "{ran}");
     let checked = place.run(&["backup", "verify", "all.backup", "--max-age", "1h"], 0);
     assert_eq!(checked["items"], 14);
 
@@ -91,10 +70,7 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
         "{\"n\": 1.50,\n \"pi\": 3.14159265358979323846}"
     );
     assert_eq!(one(&format!("{value} 'carts'")), r#"{"apple":2,"pear":1}"#);
-    assert_eq!(
-        one("SELECT count(*) FROM json_items WHERE value ->> 'fig' = 1"),
-        "1"
-    );
+    assert_eq!(one("SELECT count(*) FROM json_items WHERE value ->> 'fig' = 1"), "1");
     let conflict = "SELECT json_array_length(conflict), siblings, value FROM items
                     WHERE partition_key = 'conflict'";
     assert_eq!(one(conflict), "2|2|");
@@ -108,10 +84,7 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
     let seen = cluster.at(0).get(&item("profiles", "alice")).is(200);
     let seen = seen.context().expect("a context").to_owned();
     let other = Cluster::start(1, Plan::default());
-    let back = Place {
-        endpoints: other.seeds().join(","),
-        ..place
-    };
+    let back = Place { endpoints: other.seeds().join(","), ..place };
     let shown = back.run(&["restore", "all.backup", "--all", "--dry-run"], 0);
     let none = other.at(0).get("/v1/tables").document();
     assert_eq!(none["tables"], json!([]), "a dry run makes nothing");
@@ -121,23 +94,16 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
     let delete = Request::delete(item("profiles", "alice"));
     let refused = other.at(0).send(with(delete, "kinfold-context", &seen));
     assert_eq!(refused.is(400).problem().code, "invalid_context");
-    assert_eq!(
-        restored["tables"].as_array().map(Vec::len),
-        Some(KINDS.len())
-    );
+    assert_eq!(restored["tables"].as_array().map(Vec::len), Some(KINDS.len()));
     // One node has all copies that there are, so that it can be read.
     assert_eq!(restored["tables"][0]["n"], 1);
     for table in KINDS {
         assert_eq!(items(&other, table), items(&cluster, table), "{table}");
     }
     // Data types go on from there.
-    let visits = other
-        .at(0)
-        .operate(&item("counters", "visits"), json!({"add": 1}));
+    let visits = other.at(0).operate(&item("counters", "visits"), json!({"add": 1}));
     assert_eq!(visits, json!(8));
-    let cart = other
-        .at(0)
-        .operate(&item("carts", "alice"), json!({"remove": "pear"}));
+    let cart = other.at(0).operate(&item("carts", "alice"), json!({"remove": "pear"}));
     assert_eq!(cart, json!({"apple": 2}));
     // The file is not for this cluster's backups.
     back.fails(&["backup", "all.backup"], 1, "another cluster");
@@ -186,10 +152,7 @@ fn later_runs(tables: &str) {
     let one = one.expect("a run that reads few items for one that has changed");
     (0..5).for_each(|number| put(number, "second"));
     for number in 5..8 {
-        cluster
-            .at(0)
-            .delete(&item("profiles", format!("p{number}")))
-            .is(204);
+        cluster.at(0).delete(&item("profiles", format!("p{number}"))).is(204);
     }
     put(200, "new");
     let second = place.run(&["backup", "all.backup"], 0);
@@ -198,10 +161,7 @@ fn later_runs(tables: &str) {
         (&json!(6), &json!(3), &json!(198)),
     );
     // Of a table that keeps its changes nothing is compared.
-    let compared = query(
-        &place.file(),
-        "SELECT value FROM notes WHERE name = 'sums_of'",
-    );
+    let compared = query(&place.file(), "SELECT value FROM notes WHERE name = 'sums_of'");
     let is_compared = compared[0].contains("profiles");
     assert_eq!(is_compared, !tables.contains("changes = "), "{compared:?}");
     let third = place.run(&["backup", "all.backup", "--full"], 0);
@@ -212,27 +172,8 @@ fn later_runs(tables: &str) {
         (&json!(3 + idle + one), &json!(8 + one))
     );
 
-    place.run(
-        &[
-            "restore",
-            "all.backup",
-            "--table",
-            "profiles",
-            "--as",
-            "now",
-        ],
-        0,
-    );
-    let then = [
-        "restore",
-        "all.backup",
-        "--table",
-        "profiles",
-        "--as",
-        "then",
-        "--at",
-        &first,
-    ];
+    place.run(&["restore", "all.backup", "--table", "profiles", "--as", "now"], 0);
+    let then = ["restore", "all.backup", "--table", "profiles", "--as", "then", "--at", &first];
     place.run(&then, 0);
     let value = |table: &str, key: &str| {
         let reply = cluster.at(1).get(&item(table, key));
@@ -245,10 +186,7 @@ fn later_runs(tables: &str) {
     assert_eq!(value("then", "p200").0, 404);
 
     // A table that is gone stays in the file until somebody says so.
-    cluster
-        .at(0)
-        .delete("/v1/tables/profiles?confirm=profiles")
-        .is(204);
+    cluster.at(0).delete("/v1/tables/profiles?confirm=profiles").is(204);
     cluster.at(0).delete("/v1/tables/then?confirm=then").is(204);
     let missing = place.run(&["backup", "all.backup"], 0);
     assert_eq!(missing["missing"], json!(["profiles"]));
@@ -259,27 +197,10 @@ fn later_runs(tables: &str) {
     let restored = back.run(&all, 0);
     assert_eq!(restored["gone"], json!(["profiles"]));
     other.at(0).get("/v1/tables/profiles").is(404);
-    place.run(
-        &[
-            "restore",
-            "all.backup",
-            "--table",
-            "profiles",
-            "--as",
-            "profiles",
-        ],
-        0,
-    );
+    place.run(&["restore", "all.backup", "--table", "profiles", "--as", "profiles"], 0);
     assert_eq!(items(&cluster, "profiles").len(), 2 * 198);
-    place.fails(
-        &["backup", "all.backup", "--forget", "profiles"],
-        1,
-        "not forgotten",
-    );
-    cluster
-        .at(0)
-        .delete("/v1/tables/profiles?confirm=profiles")
-        .is(204);
+    place.fails(&["backup", "all.backup", "--forget", "profiles"], 1, "not forgotten");
+    cluster.at(0).delete("/v1/tables/profiles?confirm=profiles").is(204);
     place.run(&["backup", "all.backup", "--forget", "profiles"], 0);
     let left = query(&place.file(), "SELECT DISTINCT table_name FROM items");
     assert_eq!(left, ["now"]);
@@ -297,32 +218,17 @@ fn items_come_back_into_a_live_table() {
     let cart = item("carts", "alice");
     cluster.at(0).operate(&cart, json!({"remove": "apple"}));
     cluster.at(0).operate(&cart, json!({"add": "plum"}));
-    cluster
-        .at(0)
-        .operate(&item("counters", "visits"), json!({"add": 5}));
+    cluster.at(0).operate(&item("counters", "visits"), json!({"add": 5}));
     let second = format!("{}/2", item("events", "alice"));
     cluster.at(0).delete(&second).is(204);
 
     let into = |table: &str, key: &str, more: &[&str]| {
-        let first = [
-            "restore",
-            "all.backup",
-            "--table",
-            table,
-            "--key",
-            key,
-            "--into",
-            table,
-        ];
+        let first = ["restore", "all.backup", "--table", table, "--key", key, "--into", table];
         place.run(&[&first[..], more].concat(), 0)["items"].clone()
     };
     let shown = into("profiles", "alice", &["--dry-run"]);
     assert_eq!(shown[0]["done"], "written");
-    assert_eq!(
-        cluster.at(1).get(&alice).text(),
-        "worse",
-        "a dry run writes nothing"
-    );
+    assert_eq!(cluster.at(1).get(&alice).text(), "worse", "a dry run writes nothing");
     into("profiles", "alice", &[]);
     assert_eq!(
         cluster.at(1).get(&alice).is(200).text(),
@@ -333,25 +239,13 @@ fn items_come_back_into_a_live_table() {
     let now = cluster.at(1).get(&cart).is(200).document();
     assert_eq!(now, json!({"apple": 2, "pear": 1, "plum": 1}));
     into("counters", "visits", &[]);
-    assert_eq!(
-        cluster.at(1).get(&item("counters", "visits")).document(),
-        json!(7)
-    );
+    assert_eq!(cluster.at(1).get(&item("counters", "visits")).document(), json!(7));
     let events = into("events", "alice", &["--sort-key", "2"]);
     assert_eq!(events.as_array().map(Vec::len), Some(1), "{events}");
     assert_eq!(cluster.at(1).get(&second).is(200).text(), "two");
     into("raw", "conflict", &[]);
     assert_eq!(cluster.at(2).siblings(&item("raw", "conflict")).len(), 2);
-    let nobody = [
-        "restore",
-        "all.backup",
-        "--table",
-        "raw",
-        "--key",
-        "nobody",
-        "--into",
-        "raw",
-    ];
+    let nobody = ["restore", "all.backup", "--table", "raw", "--key", "nobody", "--into", "raw"];
     place.fails(&nobody, 3, "no item raw/nobody");
 }
 
@@ -365,9 +259,7 @@ fn a_backup_beside_operations_is_of_some_moment_of_its_run() {
             let (cluster, counted, is_over) = (&cluster, &counted, &is_over);
             scope.spawn(move || {
                 while !is_over.load(Ordering::Relaxed) {
-                    cluster
-                        .at(node)
-                        .operate(&item("counters", "visits"), json!({"add": 1}));
+                    cluster.at(node).operate(&item("counters", "visits"), json!({"add": 1}));
                     counted.fetch_add(1, Ordering::Relaxed);
                 }
             });
@@ -380,24 +272,9 @@ fn a_backup_beside_operations_is_of_some_moment_of_its_run() {
         is_over.store(true, Ordering::Relaxed);
         let kept = query(&place.file(), "SELECT value FROM items").remove(0);
         let kept: u64 = kept.parse().expect("a number");
-        assert!(
-            (before..=after).contains(&kept),
-            "{before} <= {kept} <= {after}"
-        );
-        place.run(
-            &[
-                "restore",
-                "all.backup",
-                "--table",
-                "counters",
-                "--as",
-                "back",
-            ],
-            0,
-        );
-        let next = cluster
-            .at(1)
-            .operate(&item("back", "visits"), json!({"add": 1}));
+        assert!((before..=after).contains(&kept), "{before} <= {kept} <= {after}");
+        place.run(&["restore", "all.backup", "--table", "counters", "--as", "back"], 0);
+        let next = cluster.at(1).operate(&item("back", "visits"), json!({"add": 1}));
         assert_eq!(next, json!(kept + 1));
     });
 }

@@ -34,9 +34,7 @@ fn text(of: &Value) -> String {
 }
 
 fn decoded(of: &Value) -> Vec<u8> {
-    STANDARD
-        .decode(of.as_str().expect("base64"))
-        .expect("base64")
+    STANDARD.decode(of.as_str().expect("base64")).expect("base64")
 }
 
 /// A key is text, or bytes.
@@ -170,9 +168,7 @@ impl Runner<'_> {
         expected: &Value,
         turn: Option<usize>,
     ) -> Result<Value, ClientError> {
-        let table = self
-            .client
-            .table(args["table"].as_str().unwrap_or_default());
+        let table = self.client.table(args["table"].as_str().unwrap_or_default());
         Ok(match verb {
             "get" => {
                 let item = table.get(key(args)).await?;
@@ -283,9 +279,7 @@ impl Runner<'_> {
         let keys = args["gets"].as_array().expect("keys");
         let asks: Vec<Ask> = keys.iter().map(|key| Ask::get(&table, text(key))).collect();
         let values = self.client.batch(&asks).await?.into_iter().map(|answer| {
-            let Answer::Item(item) = answer else {
-                panic!("{answer:?}")
-            };
+            let Answer::Item(item) = answer else { panic!("{answer:?}") };
             let value = item.values().next().map(|value| value.json::<Value>());
             value.map_or(Value::Null, |value| value.expect("JSON"))
         });
@@ -409,9 +403,7 @@ fn the_rust_client_does_what_all_clients_do() {
     for (name, settings) in &tables {
         let path = format!("/v1/tables/{name}");
         let put = kinfold_client::Request::put(path, settings.to_string());
-        let made = cluster
-            .at(0)
-            .send(put.content_type("application/json").expect("a type"));
+        let made = cluster.at(0).send(put.content_type("application/json").expect("a type"));
         assert!(made.status.is_success(), "{name}: {:?}", made.problem());
     }
     runtime().block_on(async {
@@ -439,12 +431,7 @@ async fn a_large_value_fails_alone(client: &Client) {
     let settings = r#"{"reconciler":"lww","max_value_bytes":"16MiB"}"#;
     client.make_table("roomy", settings).await.expect("made");
     let put = |table: &str, key: &str, mebibytes: usize| {
-        Ask::put(
-            table,
-            key,
-            vec![0_u8; mebibytes << 20],
-            "application/x-thing",
-        )
+        Ask::put(table, key, vec![0_u8; mebibytes << 20], "application/x-thing")
     };
     let asks = [
         put("profiles", "before", 0),
@@ -503,13 +490,8 @@ fn a_shop_goes_on_while_a_node_dies_and_returns() {
                 _ => {}
             }
             carts.add("ada", "apple", 1).await.expect("added");
-            people
-                .set("ada", json!({"rounds": round}))
-                .await
-                .expect("set");
-            shop::order(&shop, "ada", &format!("{round:02}"))
-                .await
-                .expect("ordered");
+            people.set("ada", json!({"rounds": round})).await.expect("set");
+            shop::order(&shop, "ada", &format!("{round:02}")).await.expect("ordered");
         }
         let mut list = shop.table("events").list("ada").entries();
         let mut orders = Vec::new();

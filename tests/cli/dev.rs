@@ -26,9 +26,7 @@ fn with_one_node(dir: &Path, play: impl FnOnce(&Http)) {
     let told: Value = serde_json::from_str(&line).expect("JSON");
     assert_eq!(told["nodes"].as_array().map(Vec::len), Some(1), "{told}");
     let endpoint = told["nodes"][0]["endpoint"].as_str().expect("an endpoint");
-    play(&Http::at(&[endpoint
-        .trim_start_matches("http://")
-        .to_owned()]));
+    play(&Http::at(&[endpoint.trim_start_matches("http://").to_owned()]));
     signals::terminate(&child);
     assert_eq!(wait(&mut child).code(), Some(0));
     forget(&child);
@@ -69,19 +67,8 @@ fn a_folder_of_more_nodes_is_not_started_in_part() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("b")).unwrap();
     let folder = dir.path().to_str().expect("text");
-    let arguments = [
-        "dev",
-        "--nodes",
-        "1",
-        "--port-base",
-        "0",
-        "--data-dir",
-        folder,
-    ];
-    let ran: Ran = command("http://127.0.0.1:1", &arguments)
-        .output()
-        .expect("it runs")
-        .into();
+    let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--data-dir", folder];
+    let ran: Ran = command("http://127.0.0.1:1", &arguments).output().expect("it runs").into();
     assert_eq!(ran.code, Some(2), "{}", ran.stderr);
     assert!(ran.stderr.contains("--nodes 2"), "{}", ran.stderr);
 }

@@ -32,42 +32,23 @@ fn a_batch_is_sent_and_listed() {
             )
         })
         .collect();
-    let sent = fed(0, &["batch", "-", "--json"], &format!("\u{feff}{lines}"))
-        .code(0)
-        .json();
+    let sent = fed(0, &["batch", "-", "--json"], &format!("\u{feff}{lines}")).code(0).json();
     assert_eq!(sent["failed"], 0);
     assert_eq!(sent["answers"].as_array().expect("answers").len(), 1_200);
 
-    let page = run(
-        &cluster,
-        1,
-        &["list", "sorted", "lists", "--prefix", "119", "--json"],
-    )
-    .code(0);
+    let page = run(&cluster, 1, &["list", "sorted", "lists", "--prefix", "119", "--json"]).code(0);
     assert!(page.text().contains("\"value\":1199.50"), "{}", page.text());
     assert_eq!(page.json()["items"].as_array().expect("items").len(), 10);
-    let last = run(
-        &cluster,
-        2,
-        &["list", "sorted", "lists", "--reverse", "--limit", "1"],
-    );
+    let last = run(&cluster, 2, &["list", "sorted", "lists", "--reverse", "--limit", "1"]);
     let last = last.code(0).text();
     assert!(last.contains("1199") && !last.contains("1198"), "{last}");
-    let all = run(&cluster, 0, &["list", "sorted", "lists", "--all", "--json"])
-        .code(0)
-        .text();
+    let all = run(&cluster, 0, &["list", "sorted", "lists", "--all", "--json"]).code(0).text();
     assert_eq!(all.lines().count(), 1_200);
-    let some = run(
-        &cluster,
-        0,
-        &["list", "sorted", "lists", "--all", "--limit", "1001"],
-    );
+    let some = run(&cluster, 0, &["list", "sorted", "lists", "--all", "--limit", "1001"]);
     // A header for each table of a thousand.
     assert_eq!(some.code(0).text().lines().count(), 1_003);
     run(&cluster, 0, &["list", "sorted", "--prefix", "a"]).code(2);
-    run(&cluster, 0, &["list", "none"])
-        .code(3)
-        .says("no_such_table");
+    run(&cluster, 0, &["list", "none"]).code(3).says("no_such_table");
 }
 
 #[test]
@@ -79,9 +60,7 @@ fn what_failed_in_a_batch_is_told() {
     let ran = fed(0, &["batch", "-"], &format!("{get}\n{wrong}")).code(1);
     let ran = ran.says("1 of 2 requests failed");
     assert!(ran.text().contains("bad_operation"), "{}", ran.text());
-    fed(0, &["batch", "-"], r#"{"get":{"table":"raw"}}"#)
-        .code(1)
-        .says("request 0");
+    fed(0, &["batch", "-"], r#"{"get":{"table":"raw"}}"#).code(1).says("request 0");
     fed(0, &["batch", "-"], "not JSON").code(2);
     fed(0, &["batch", "-"], "").code(2).says("no requests");
 }
@@ -89,12 +68,8 @@ fn what_failed_in_a_batch_is_told() {
 #[test]
 fn changes_are_shown_from_the_first_that_is_kept() {
     let cluster = cluster();
-    run(&cluster, 0, &["changes", "carts", "--start"])
-        .code(4)
-        .says("no_changes_kept");
-    run(&cluster, 0, &["changes", "none"])
-        .code(3)
-        .says("no_such_table");
+    run(&cluster, 0, &["changes", "carts", "--start"]).code(4).says("no_changes_kept");
+    run(&cluster, 0, &["changes", "none"]).code(3).says("no_such_table");
     // All copies: each node shows the changes that it has.
     run(&cluster, 0, &["put", "feed", "apple", "1.50", "--w", "all"]).code(0);
     run(&cluster, 1, &["put", "feed", "pear", "red", "--w", "all"]).code(0);
@@ -108,9 +83,7 @@ fn changes_are_shown_from_the_first_that_is_kept() {
     let lines = |node: usize, arguments: &[&str]| -> Vec<Value> {
         let text = run(&cluster, node, arguments).code(0).text();
         let lines = text.lines();
-        lines
-            .map(|line| serde_json::from_str(line).expect("JSON"))
-            .collect()
+        lines.map(|line| serde_json::from_str(line).expect("JSON")).collect()
     };
     let kept = lines(0, &["changes", "feed", "--start", "--json"]);
     let cursor = kept.last().expect("a line")["cursor"].as_str();

@@ -13,26 +13,18 @@ use crate::common::{
 };
 
 fn hang_up(node: &Node) {
-    let sent = Command::new("kill")
-        .args(["-s", "HUP", &node.pid().to_string()])
-        .status();
+    let sent = Command::new("kill").args(["-s", "HUP", &node.pid().to_string()]).status();
     assert!(sent.expect("kill is there").success());
 }
 
 /// A command that asks no node.
 fn alone(arguments: &[&str]) -> Ran {
-    command("http://127.0.0.1:1", arguments)
-        .output()
-        .expect("it runs")
-        .into()
+    command("http://127.0.0.1:1", arguments).output().expect("it runs").into()
 }
 
 /// Without a terminal, which would mean that it has closed.
 fn detached() -> Launch {
-    Launch {
-        under: vec!["setsid".to_owned()],
-        ..Launch::default()
-    }
+    Launch { under: vec!["setsid".to_owned()], ..Launch::default() }
 }
 
 #[test]
@@ -44,25 +36,16 @@ fn a_hangup_has_a_node_read_its_config_again() {
     node.wait_ready();
     let file = cluster.dir().join(&node.name).join("node.toml");
     let text = fs::read_to_string(&file).expect("its config");
-    let newer = text.replace(
-        "[node]\n",
-        "[node]\nlog = \"kinfold=debug\"\nweight = 2.0\n",
-    );
+    let newer = text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\nweight = 2.0\n");
     fs::write(&file, format!("{newer}[tables.more]\nn = 1\n")).expect("it is written");
     hang_up(node);
-    until("the table is there", || {
-        node.http().get("/v1/tables/more").status == 200
-    });
+    until("the table is there", || node.http().get("/v1/tables/more").status == 200);
     let later = "these count after a restart: node.weight";
-    until("it names what does not count yet", || {
-        node.said().contains(later)
-    });
+    until("it names what does not count yet", || node.said().contains(later));
     // What nobody can use changes nothing.
     fs::write(&file, "[node]\nname = \"\"\n").expect("it is written");
     hang_up(node);
-    until("it says so", || {
-        node.said().contains("what was read before still counts")
-    });
+    until("it says so", || node.said().contains("what was read before still counts"));
     node.http().put(&item("more", "k"), "v").is(204);
     fs::write(&file, text).expect("it is written");
 }
@@ -83,11 +66,8 @@ fn a_log_says_more_without_a_restart() {
         .expect("setsid is there");
     watch(&process);
     node.wait_ready();
-    fs::write(
-        &file,
-        text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\n"),
-    )
-    .expect("written");
+    fs::write(&file, text.replace("[node]\n", "[node]\nlog = \"kinfold=debug\"\n"))
+        .expect("written");
     signals::signal(&process, "HUP");
     until("it says more", || {
         node.http().get(&item("raw", "k"));
@@ -115,15 +95,11 @@ fn a_node_ends_with_its_terminal() {
         return;
     };
     until("it is ready", || {
-        node.http()
-            .try_send(Request::get("/readyz"))
-            .is_ok_and(|told| told.status == 200)
+        node.http().try_send(Request::get("/readyz")).is_ok_and(|told| told.status == 200)
     });
     terminal.kill().expect("it runs");
     terminal.wait().expect("it ends");
-    until("the node has gone, too", || {
-        node.http().try_send(Request::get("/healthz")).is_err()
-    });
+    until("the node has gone, too", || node.http().try_send(Request::get("/healthz")).is_err());
 }
 
 #[test]
@@ -142,9 +118,7 @@ fn a_drained_node_sends_clients_away_and_serves_them() {
     assert_eq!(read.header("connection"), None);
     let both = format!("{0},{0}", node.endpoint());
     let refused = command(&both, &["cluster", "drain"]).output();
-    Ran::from(refused.expect("it runs"))
-        .code(2)
-        .says("--endpoint");
+    Ran::from(refused.expect("it runs")).code(2).says("--endpoint");
 }
 
 #[test]
@@ -152,32 +126,17 @@ fn a_config_is_checked_and_shown_before_a_node_has_it() {
     let dir = tempfile::tempdir().expect("a folder");
     let file = dir.path().join("node.toml");
     let path = file.to_str().expect("text");
-    fs::write(
-        &file,
-        "\u{feff}[node]\r\nname = \"a\"\r\n[tables.t]\r\nn = 1\r\n",
-    )
-    .expect("written");
-    let told = alone(&["config", "check", path, "--zone", "z"])
-        .code(0)
-        .text();
-    assert!(
-        told.ends_with("fine, for node a with one table\n"),
-        "{told}"
-    );
+    fs::write(&file, "\u{feff}[node]\r\nname = \"a\"\r\n[tables.t]\r\nn = 1\r\n").expect("written");
+    let told = alone(&["config", "check", path, "--zone", "z"]).code(0).text();
+    assert!(told.ends_with("fine, for node a with one table\n"), "{told}");
     let shown = ["--json", "config", "show", "--config", path, "--zone", "z"];
     let shown = alone(&shown).code(0).json();
     let settings = shown["settings"].as_array().expect("a list");
     let of = |key: &str| settings.iter().find(|setting| setting["key"] == key);
-    assert_eq!(
-        of("node.zone").expect("it is there")["from"],
-        "--zone or KINFOLD_ZONE"
-    );
+    assert_eq!(of("node.zone").expect("it is there")["from"], "--zone or KINFOLD_ZONE");
     assert_eq!(of("tables.t.n").expect("it is there")["value"], json!(1));
-    fs::write(
-        &file,
-        "[node]\nname = \"a\"\n[access]\nmode = \"warn\"\nsecret_file = \"/none\"\n",
-    )
-    .expect("written");
+    fs::write(&file, "[node]\nname = \"a\"\n[access]\nmode = \"warn\"\nsecret_file = \"/none\"\n")
+        .expect("written");
     let refused = alone(&["config", "check", path]).code(2);
     let said = refused.stderr;
     assert_eq!(said.matches("No such file").count(), 1, "{said}");

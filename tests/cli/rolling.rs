@@ -43,10 +43,7 @@ impl Balancer {
         let (mut node, mut round) = (client % nodes.len(), 0_u64);
         while !self.is_over.load(Ordering::Relaxed) {
             let others = (0..nodes.len()).map(|turn| (node + turn) % nodes.len());
-            node = others
-                .clone()
-                .find(|node| self.is_healthy(*node))
-                .unwrap_or(node);
+            node = others.clone().find(|node| self.is_healthy(*node)).unwrap_or(node);
             round += 1;
             let path = item("raw", format!("{client}-{}", round % 50));
             for request in [Request::put(&path, round.to_string()), Request::get(&path)] {
@@ -69,11 +66,7 @@ fn a_rolling_restart_fails_no_request() {
     let settings = "[serving]\nstop_delay = \"8s\"\n[tables.raw]\nreconciler = \"lww\"\n";
     let cluster = Cluster::start(3, Plan::with(settings));
     let balancer = Balancer {
-        is_healthy: cluster
-            .nodes
-            .iter()
-            .map(|_| AtomicBool::new(true))
-            .collect(),
+        is_healthy: cluster.nodes.iter().map(|_| AtomicBool::new(true)).collect(),
         is_over: AtomicBool::new(false),
         served: AtomicU64::new(0),
     };
@@ -82,9 +75,7 @@ fn a_rolling_restart_fails_no_request() {
     // Each client has connections of its own, and keeps them.
     let connect = || -> Vec<Http> {
         let nodes = addresses.iter();
-        nodes
-            .map(|node| Http::at(std::slice::from_ref(node)))
-            .collect()
+        nodes.map(|node| Http::at(std::slice::from_ref(node))).collect()
     };
     let failures: Vec<String> = thread::scope(|scope| {
         let _stop = StopWhenDropped(&balancer.is_over);
@@ -99,13 +90,9 @@ fn a_rolling_restart_fails_no_request() {
             cluster.restart(index);
             cluster.wait_no_hints();
             let served = balancer.served.load(Ordering::Relaxed);
-            until(
-                "the load balancer sends clients there again, and they are served",
-                || {
-                    balancer.is_healthy(index)
-                        && balancer.served.load(Ordering::Relaxed) > served + 100
-                },
-            );
+            until("the load balancer sends clients there again, and they are served", || {
+                balancer.is_healthy(index) && balancer.served.load(Ordering::Relaxed) > served + 100
+            });
         }
         balancer.is_over.store(true, Ordering::Relaxed);
         let ended = clients.into_iter().map(|client| client.join());

@@ -16,52 +16,21 @@ fn serve(dir: &Path, text: &str) -> Ran {
     let path: PathBuf = dir.join("node.toml");
     fs::write(&path, text).unwrap();
     let arguments = ["serve", "--config", path.to_str().unwrap()];
-    command("http://127.0.0.1:1", &arguments)
-        .output()
-        .expect("it runs")
-        .into()
+    command("http://127.0.0.1:1", &arguments).output().expect("it runs").into()
 }
 
 #[test]
 fn config_errors_name_the_key_and_the_line() {
     let dir = tempfile::tempdir().unwrap();
     for (text, line, key) in [
-        (
-            "[node]\nname = \"a\"\nlisten = \"nowhere\"\n",
-            3,
-            "node.listen",
-        ),
+        ("[node]\nname = \"a\"\nlisten = \"nowhere\"\n", 3, "node.listen"),
         ("[node]\nname = \"a b\"\n", 2, "node.name"),
-        (
-            "[node]\nname = \"a\"\n\n[cluster]\ngossip = \"1s\"\n",
-            5,
-            "gossip",
-        ),
-        (
-            "[node]\nname = \"a\"\n[cluster]\npartitions = 100\n",
-            4,
-            "cluster.partitions",
-        ),
-        (
-            "[node]\nname = \"a\"\n[cluster]\nreap_after = \"soon\"\n",
-            4,
-            "reap_after",
-        ),
-        (
-            "[node]\nname = \"a\"\n[tables.x]\nn = 2\nr = 3\n",
-            5,
-            "tables.x.r",
-        ),
-        (
-            "[node]\nname = \"a\"\n[tables.x]\nreplicas = 2\n",
-            4,
-            "replicas",
-        ),
-        (
-            "[node]\nname = \"a\"\n[serving]\nscheduling = \"idle\"\n",
-            4,
-            "scheduling",
-        ),
+        ("[node]\nname = \"a\"\n\n[cluster]\ngossip = \"1s\"\n", 5, "gossip"),
+        ("[node]\nname = \"a\"\n[cluster]\npartitions = 100\n", 4, "cluster.partitions"),
+        ("[node]\nname = \"a\"\n[cluster]\nreap_after = \"soon\"\n", 4, "reap_after"),
+        ("[node]\nname = \"a\"\n[tables.x]\nn = 2\nr = 3\n", 5, "tables.x.r"),
+        ("[node]\nname = \"a\"\n[tables.x]\nreplicas = 2\n", 4, "replicas"),
+        ("[node]\nname = \"a\"\n[serving]\nscheduling = \"idle\"\n", 4, "scheduling"),
         ("[node]\nname = \n", 2, ""),
     ] {
         let ran = serve(dir.path(), text).code(2).says("node.toml").says(key);
@@ -71,10 +40,7 @@ fn config_errors_name_the_key_and_the_line() {
     fs::remove_file(dir.path().join("node.toml")).unwrap();
     let missing = dir.path().join("none.toml");
     let arguments = ["serve", "--config", missing.to_str().unwrap()];
-    let ran: Ran = command("http://127.0.0.1:1", &arguments)
-        .output()
-        .expect("it runs")
-        .into();
+    let ran: Ran = command("http://127.0.0.1:1", &arguments).output().expect("it runs").into();
     ran.code(2).says("none.toml");
 }
 
@@ -102,17 +68,9 @@ fn a_port_that_is_taken_and_a_table_that_cannot_be_are_told_at_the_start() {
 /// A node's process whose log goes into a pipe, and the pipe's other end.
 fn with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
     let config = dir.join(&node.name).join("node.toml");
-    let arguments = [
-        "serve",
-        "--log",
-        "debug",
-        "--config",
-        config.to_str().unwrap(),
-    ];
-    let mut child = command("http://127.0.0.1:1", &arguments)
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("it runs");
+    let arguments = ["serve", "--log", "debug", "--config", config.to_str().unwrap()];
+    let mut child =
+        command("http://127.0.0.1:1", &arguments).stderr(Stdio::piped()).spawn().expect("it runs");
     watch(&child);
     let log = child.stderr.take().expect("a pipe");
     (child, log)
@@ -138,11 +96,7 @@ fn nobody_waits_for_those_who_read_a_log() {
             node.http().put(&item("raw", key), "v").is(204);
         }
         signals::terminate(&child);
-        assert_eq!(
-            wait(&mut child).code(),
-            Some(0),
-            "the reader goes: {reader_goes}"
-        );
+        assert_eq!(wait(&mut child).code(), Some(0), "the reader goes: {reader_goes}");
         forget(&child);
         drop(log);
     }
@@ -169,10 +123,7 @@ fn a_node_starts_with_few_addresses_for_its_memory() {
     let node = &cluster.nodes[0];
     // 1 GB, of which it takes a fifth: a stack for each thread, and what it uses.
     let limited = ["sh", "-c", "ulimit -v 1000000; exec \"$@\"", "sh"];
-    node.set_launch(Launch {
-        under: limited.map(str::to_owned).to_vec(),
-        ..Launch::default()
-    });
+    node.set_launch(Launch { under: limited.map(str::to_owned).to_vec(), ..Launch::default() });
     node.start();
     node.wait_ready();
     let path = item("baskets", "bob");
@@ -212,10 +163,8 @@ fn no_thread_of_a_node_interrupts_another_unless_the_config_says_so() {
         let cluster = Cluster::start(1, Plan::with(section));
         let policies = policies(cluster.nodes[0].pid());
         for working in ["serving", "store-write", "store-read", "store-checkpoin"] {
-            let of_these: Vec<_> = policies
-                .iter()
-                .filter(|(name, _)| name.starts_with(working))
-                .collect();
+            let of_these: Vec<_> =
+                policies.iter().filter(|(name, _)| name.starts_with(working)).collect();
             assert!(!of_these.is_empty(), "no {working} among {policies:?}");
             for (name, policy) in of_these {
                 assert_eq!(*policy, expected, "{name} of {section:?}");

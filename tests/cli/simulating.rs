@@ -8,10 +8,7 @@ use super::{Ran, command, prebuilt};
 fn simulate(arguments: &[&str]) -> Ran {
     let mut all = vec!["reconciler", "simulate"];
     all.extend(arguments);
-    command("http://127.0.0.1:1", &all)
-        .output()
-        .expect("it runs")
-        .into()
+    command("http://127.0.0.1:1", &all).output().expect("it runs").into()
 }
 
 #[test]
@@ -57,10 +54,7 @@ fn a_concatenation_is_shown_with_the_command_that_plays_it_again() {
     // What it says to play again finds the same.
     let (_, again) = text.split_once("again: kinfold ").expect("a command");
     let again: Vec<&str> = again.lines().next().expect("a line").split(' ').collect();
-    let again: Ran = command("http://127.0.0.1:1", &again)
-        .output()
-        .expect("it runs")
-        .into();
+    let again: Ran = command("http://127.0.0.1:1", &again).output().expect("it runs").into();
     let again = again.code(1);
     let paths = |text: &str| -> Vec<String> {
         let lines = text.lines().filter(|line| line.contains("  =  "));
@@ -72,21 +66,14 @@ fn a_concatenation_is_shown_with_the_command_that_plays_it_again() {
     let json = simulate(&[&arguments[..], &["--json"]].concat()).code(1);
     let json = json.json();
     assert_eq!(json["verdict"], "diverges");
-    assert_eq!(
-        json["divergence"]["paths"].as_array().map(Vec::len),
-        Some(2)
-    );
+    assert_eq!(json["divergence"]["paths"].as_array().map(Vec::len), Some(2));
 }
 
 #[test]
 fn what_cannot_be_tried_is_said() {
     let module = prebuilt("lww.wasm");
-    simulate(&[&module, "--faults", "wipe"])
-        .code(2)
-        .says("takes away what was written");
-    simulate(&[&prebuilt("test/imports.wasm")])
-        .code(1)
-        .says("imports");
+    simulate(&[&module, "--faults", "wipe"]).code(2).says("takes away what was written");
+    simulate(&[&prebuilt("test/imports.wasm")]).code(1).says("imports");
     simulate(&["no-such.wasm"]).code(1).says("no-such.wasm");
 }
 
@@ -94,15 +81,7 @@ fn what_cannot_be_tried_is_said() {
 #[test]
 fn simulate_reports_how_often_each_check_ran() {
     let run = |more: &[&str]| -> Ran {
-        let arguments = [
-            "simulate",
-            "--seed",
-            "2",
-            "--minutes",
-            "0.02",
-            "--faults",
-            "none",
-        ];
+        let arguments = ["simulate", "--seed", "2", "--minutes", "0.02", "--faults", "none"];
         let mut command = command("http://127.0.0.1:1", &[&arguments[..], more].concat());
         Ran::from(command.output().expect("it runs")).code(0)
     };

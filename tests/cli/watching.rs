@@ -28,9 +28,7 @@ fn named(text: &str) -> BTreeSet<String> {
     let words = words.filter(|word| word.starts_with("kinfold_") || word.starts_with("process_"));
     let plain = words.map(|word| {
         let ends = ["_total", "_bucket", "_sum", "_count"];
-        ends.iter()
-            .find_map(|end| word.strip_suffix(end))
-            .unwrap_or(word)
+        ends.iter().find_map(|end| word.strip_suffix(end)).unwrap_or(word)
     });
     plain.map(str::to_owned).collect()
 }
@@ -44,9 +42,8 @@ fn what_is_watched_is_there_and_explained() {
     node.http().get("/v1/tables/feed/changes").is(200);
     let text = node.http().get("/metrics").is(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
-    let shown: BTreeSet<String> = types
-        .filter_map(|line| line.split(' ').next().map(str::to_owned))
-        .collect();
+    let shown: BTreeSet<String> =
+        types.filter_map(|line| line.split(' ').next().map(str::to_owned)).collect();
     for file in [
         "deploy/prometheus/kinfold.rules.yml",
         "deploy/prometheus/kinfold-backup.rules.yml",
@@ -54,13 +51,9 @@ fn what_is_watched_is_there_and_explained() {
     ] {
         let asked = named(&read(file));
         let missing = asked.iter().filter(|name| !shown.contains(*name));
-        let missing: Vec<&String> = missing
-            .filter(|name| !ELSEWHERE.contains(&name.as_str()))
-            .collect();
-        assert!(
-            !asked.is_empty() && missing.is_empty(),
-            "{file}: {missing:?}"
-        );
+        let missing: Vec<&String> =
+            missing.filter(|name| !ELSEWHERE.contains(&name.as_str())).collect();
+        assert!(!asked.is_empty() && missing.is_empty(), "{file}: {missing:?}");
     }
     let page = read("docs/monitoring.md");
     let explained = named(&page);
@@ -69,10 +62,7 @@ fn what_is_watched_is_there_and_explained() {
     for file in ["kinfold.rules.yml", "kinfold-backup.rules.yml"] {
         for line in read(&format!("deploy/prometheus/{file}")).lines() {
             if let Some((_, alert)) = line.split_once("alert: ") {
-                assert!(
-                    page.contains(&format!("`{alert}`")),
-                    "the page lacks {alert}"
-                );
+                assert!(page.contains(&format!("`{alert}`")), "the page lacks {alert}");
             }
         }
     }

@@ -52,17 +52,13 @@ impl Http {
 
     /// A client of the node at this address that gives up after so long.
     pub fn with_timeout(address: &str, timeout: Duration) -> Self {
-        Http {
-            client: Client::with_timeout(address, timeout).expect("an endpoint"),
-        }
+        Http { client: Client::with_timeout(address, timeout).expect("an endpoint") }
     }
 
     /// A client that shows a key, and believes certain authorities.
     pub fn with_access(endpoint: &str, access: &Access) -> Self {
         let client = Client::with_access(endpoint, DEFAULT_TIMEOUT, access);
-        Http {
-            client: client.expect("an endpoint"),
-        }
+        Http { client: client.expect("an endpoint") }
     }
 
     /// Sends a request; an error only when there is no answer.
@@ -115,17 +111,13 @@ impl Http {
     /// The raw siblings of an item.
     #[track_caller]
     pub fn siblings(&self, item: &str) -> Vec<Sibling> {
-        self.get(&format!("{item}?siblings=true"))
-            .is(200)
-            .siblings()
+        self.get(&format!("{item}?siblings=true")).is(200).siblings()
     }
 }
 
 /// A request with one more header.
 pub fn with(request: Request, name: &'static str, value: &str) -> Request {
-    request
-        .header(HeaderName::from_static(name), value)
-        .expect("a header")
+    request.header(HeaderName::from_static(name), value).expect("a header")
 }
 
 /// One sibling as `application/json` shows it.
@@ -174,10 +166,7 @@ impl Expect for Reply {
     #[track_caller]
     fn refused(self, status: u16, code: &str) -> String {
         let reply = self.is(status);
-        assert_eq!(
-            reply.header("content-type"),
-            Some("application/problem+json")
-        );
+        assert_eq!(reply.header("content-type"), Some("application/problem+json"));
         let problem = reply.problem();
         assert_eq!(problem.code, code, "{}", problem.detail);
         assert!(!problem.detail.is_empty(), "a refusal says why");
@@ -208,11 +197,7 @@ impl Expect for Reply {
     #[track_caller]
     fn siblings(&self) -> Vec<Sibling> {
         let document = self.document();
-        assert_eq!(
-            document["context"].as_str(),
-            self.context(),
-            "one context, told twice"
-        );
+        assert_eq!(document["context"].as_str(), self.context(), "one context, told twice");
         let text = |value: &Value| value.as_str().expect("text").to_owned();
         let mut siblings: Vec<Sibling> = document["siblings"]
             .as_array()
@@ -235,8 +220,5 @@ impl Expect for Reply {
 
 /// The values of siblings, tombstones left out.
 pub fn values(siblings: &[Sibling]) -> Vec<&[u8]> {
-    siblings
-        .iter()
-        .filter_map(|sibling| sibling.value.as_deref())
-        .collect()
+    siblings.iter().filter_map(|sibling| sibling.value.as_deref()).collect()
 }

@@ -29,11 +29,6 @@ pub fn assert_untroubled(cluster: &Cluster) {
         let said = node.said();
         assert!(said.contains("ready"), "node {} logs", node.name);
         let lines: Vec<&str> = said.lines().filter(troubled).collect();
-        assert!(
-            lines.is_empty(),
-            "node {} says:\n{}",
-            node.name,
-            lines.join("\n")
-        );
+        assert!(lines.is_empty(), "node {} says:\n{}", node.name, lines.join("\n"));
     }
 }

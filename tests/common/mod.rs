@@ -59,9 +59,7 @@ pub fn skipped(reason: &str) {
     let thread = thread::current();
     let line = format!("SKIPPED: {}: {reason}\n", thread.name().unwrap_or("a test"));
     // The test runner would capture `eprintln!`, and discard it because the test passes.
-    std::io::stderr()
-        .write_all(line.as_bytes())
-        .expect("stderr is writable");
+    std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
 }
 
 /// A port that nobody listens on now.
@@ -88,9 +86,7 @@ pub struct Plan {
 impl Plan {
     /// Nodes with these tables and sections.
     pub fn with(toml: &str) -> Self {
-        Plan {
-            toml: toml.to_owned(),
-        }
+        Plan { toml: toml.to_owned() }
     }
 }
 
@@ -180,10 +176,7 @@ impl Node {
     pub fn members(&self) -> Vec<String> {
         let view = self.try_view().expect("the node runs");
         let members = view["members"].as_array().expect("members");
-        members
-            .iter()
-            .map(|member| member["node"].as_str().expect("a name").to_owned())
-            .collect()
+        members.iter().map(|member| member["node"].as_str().expect("a name").to_owned()).collect()
     }
 
     fn log(&self) -> PathBuf {
@@ -328,10 +321,8 @@ impl Node {
 
     /// `GET /v1/cluster`, as long as somebody listens.
     pub fn try_view(&self) -> Result<Value, String> {
-        let reply = self
-            .http()
-            .try_send(Request::get("/v1/cluster"))
-            .map_err(|error| error.to_string())?;
+        let reply =
+            self.http().try_send(Request::get("/v1/cluster")).map_err(|error| error.to_string())?;
         reply.json().map_err(|error| error.to_string())
     }
 
@@ -360,11 +351,7 @@ impl Node {
             let name = member["node"].as_str().expect("a name").to_owned();
             (name, member["hints"].as_u64().expect("a count"))
         };
-        members
-            .iter()
-            .map(of)
-            .filter(|(_, count)| *count > 0)
-            .collect()
+        members.iter().map(of).filter(|(_, count)| *count > 0).collect()
     }
 }
 
@@ -372,10 +359,7 @@ impl Node {
 #[track_caller]
 pub fn wait(child: &mut Child) -> ExitStatus {
     eventually("the process ends", || {
-        child
-            .try_wait()
-            .expect("a child")
-            .ok_or_else(|| "it runs".to_owned())
+        child.try_wait().expect("a child").ok_or_else(|| "it runs".to_owned())
     })
 }
 
@@ -399,10 +383,8 @@ impl Cluster {
 
     /// The same, at these hosts and ports.
     pub fn prepare_at(places: Vec<(String, u16)>, plan: Plan) -> Self {
-        let dir = tempfile::Builder::new()
-            .prefix("kinfold-test-")
-            .tempdir()
-            .expect("a temporary folder");
+        let dir =
+            tempfile::Builder::new().prefix("kinfold-test-").tempdir().expect("a temporary folder");
         reaper::remove_at_end(dir.path());
         assert!(places.len() <= NAMES.len(), "a name for each");
         let nodes: Vec<Node> = NAMES
@@ -495,18 +477,13 @@ impl Cluster {
     #[track_caller]
     pub fn wait_seen(&self, by: usize, of: usize, up: bool) {
         let name = &self.nodes[of].name;
-        until(
-            &format!("{} sees {name} up: {up}", self.nodes[by].name),
-            || {
-                let Ok(view) = self.nodes[by].try_view() else {
-                    return false;
-                };
-                let members = view["members"].as_array().expect("members");
-                members
-                    .iter()
-                    .any(|member| member["node"] == **name && member["up"] == up)
-            },
-        );
+        until(&format!("{} sees {name} up: {up}", self.nodes[by].name), || {
+            let Ok(view) = self.nodes[by].try_view() else {
+                return false;
+            };
+            let members = view["members"].as_array().expect("members");
+            members.iter().any(|member| member["node"] == **name && member["up"] == up)
+        });
     }
 
     /// Waits until no running node holds a hint.
@@ -522,25 +499,14 @@ impl Cluster {
     pub fn preference(&self, table: &str, key: &str) -> Vec<usize> {
         let path = format!("/v1/cluster/ring/{table}/{key}");
         let running = self.nodes.iter().find(|node| node.lock().is_some());
-        let ring = running
-            .expect("a node runs")
-            .http()
-            .get(&path)
-            .is(200)
-            .document();
+        let ring = running.expect("a node runs").http().get(&path).is(200).document();
         let places = ring["preference_list"].as_array().expect("a list");
-        places
-            .iter()
-            .map(|place| self.index(place["node"].as_str().expect("a name")))
-            .collect()
+        places.iter().map(|place| self.index(place["node"].as_str().expect("a name"))).collect()
     }
 
     /// The index of the node with this name.
     pub fn index(&self, name: &str) -> usize {
-        self.nodes
-            .iter()
-            .position(|node| node.name == name)
-            .expect("a node of this cluster")
+        self.nodes.iter().position(|node| node.name == name).expect("a node of this cluster")
     }
 
     /// The folder of this cluster, for files of the test's own.

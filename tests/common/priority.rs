@@ -10,11 +10,6 @@ pub fn use_batch_scheduling() {
     // Only Linux has these policies. Without `chrt`, a backup merely takes longer.
     if let Ok(thread) = fs::read_link("/proc/thread-self") {
         let id = thread.file_name().expect("a thread id");
-        drop(
-            Command::new("chrt")
-                .args(["--batch", "--pid", "0"])
-                .arg(id)
-                .status(),
-        );
+        drop(Command::new("chrt").args(["--batch", "--pid", "0"]).arg(id).status());
     }
 }

@@ -7,13 +7,8 @@ use super::until;
 
 /// Sends a signal of this name.
 pub fn signal(child: &Child, name: &str) {
-    let sent = Command::new("kill")
-        .args(["-s", name, &child.id().to_string()])
-        .status();
-    assert!(
-        sent.expect("kill is there").success(),
-        "the process is gone"
-    );
+    let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status();
+    assert!(sent.expect("kill is there").success(), "the process is gone");
 }
 
 /// Asks a process to end.

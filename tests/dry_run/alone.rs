@@ -26,44 +26,29 @@ fn a_replica_that_is_gone_is_passed_over() {
     assert_eq!(report["sibling_sets"], 30, "{report}");
     assert_eq!(report["complete"], true);
     cluster.nodes[1].kill9();
-    let report = dry_run(
-        &cluster.nodes[0],
-        "pairs",
-        json!({"reconciler": "cart-union"}),
-    );
+    let report = dry_run(&cluster.nodes[0], "pairs", json!({"reconciler": "cart-union"}));
     assert_eq!(report["sibling_sets"], 30, "{report}");
     assert_eq!(report["complete"], true);
     let readers = report["replicas"].to_string();
     assert!(!readers.contains("\"b\""), "{readers}");
 
     // An item that lay on that node only is missing, and the report says so.
-    let report = dry_run(
-        &cluster.nodes[0],
-        "alone",
-        json!({"reconciler": "cart-union"}),
-    );
+    let report = dry_run(&cluster.nodes[0], "alone", json!({"reconciler": "cart-union"}));
     assert_eq!(report["complete"], false, "{report}");
-    assert!(
-        report["partitions"]["unread"].as_u64() > Some(0),
-        "{report}"
-    );
+    assert!(report["partitions"]["unread"].as_u64() > Some(0), "{report}");
 }
 
 #[test]
 fn one_runs_at_a_time_and_ends_when_nobody_waits() {
     // Each of these takes all its fuel, and all of them minutes.
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[sandbox]\nfuel = 2_000_000_000\n[tables.slow]\nn = 1\n"),
-    );
+    let cluster =
+        Cluster::start(1, Plan::with("[sandbox]\nfuel = 2_000_000_000\n[tables.slow]\nn = 1\n"));
     let node = &cluster.nodes[0];
     for key in keys("spin", 80) {
         conflict(&cluster, "slow", &key, &["spin", "spin"]);
     }
     let bytes = wasm("test/misbehave.wasm");
-    let uploaded = node
-        .http()
-        .put("/v1/reconcilers/misbehave?accept=unlawful", bytes);
+    let uploaded = node.http().put("/v1/reconcilers/misbehave?accept=unlawful", bytes);
     uploaded.is(201);
     let body = r#"{"reconciler":"misbehave"}"#;
     let mut first = TcpStream::connect(node.address()).expect("a connection");

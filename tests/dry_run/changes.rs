@@ -16,13 +16,12 @@ fn make_table(cluster: &Cluster, name: &str, reconciler: &str) {
     let path = format!("/v1/tables/{name}");
     cluster.at(0).put(&path, definition).is(201);
     for node in &cluster.nodes {
-        eventually(
-            &format!("{} has the table {name}", node.name),
-            || match node.http().get(&path).status.as_u16() {
+        eventually(&format!("{} has the table {name}", node.name), || {
+            match node.http().get(&path).status.as_u16() {
                 200 => Ok(()),
                 status => Err(status.to_string()),
-            },
-        );
+            }
+        });
     }
 }
 
@@ -40,13 +39,7 @@ fn what_would_read_otherwise_is_shown_and_wants_a_confirmation() {
     conflict(&cluster, "changing", "bob", &both);
     settle(&cluster, "changing", &["bob".to_owned()], 2);
     let first = current(&cluster, "mine");
-    let read = || {
-        cluster
-            .at(1)
-            .get(&item("changing", "bob"))
-            .is(200)
-            .document()
-    };
+    let read = || cluster.at(1).get(&item("changing", "bob")).is(200).document();
     assert_eq!(read(), json!({"apple": 1, "pear": 1}));
 
     let refused = push(&cluster, "mine", "", "lww.wasm");
@@ -54,15 +47,9 @@ fn what_would_read_otherwise_is_shown_and_wants_a_confirmation() {
     let detail = refused.refused(409, "needs_confirm");
     assert!(detail.contains("?confirm=mine"), "{detail}");
     let trial = &told["trials"][0];
-    assert_eq!(
-        (&trial["table"], &trial["different"]),
-        (&json!("changing"), &json!(1))
-    );
+    assert_eq!((&trial["table"], &trial["different"]), (&json!("changing"), &json!(1)));
     let difference = &trial["differences"][0];
-    assert_eq!(
-        difference["present"]["value"],
-        json!({"apple": 1, "pear": 1})
-    );
+    assert_eq!(difference["present"]["value"], json!({"apple": 1, "pear": 1}));
     assert_eq!(difference["candidate"]["value"], json!({"pear": 1}));
     assert_eq!(
         (current(&cluster, "mine"), read()),
@@ -75,21 +62,12 @@ fn what_would_read_otherwise_is_shown_and_wants_a_confirmation() {
         let patch = Request::new(hyper::Method::PATCH, path)
             .body(json!({ "reconciler": reconciler }).to_string())
             .content_type("application/json");
-        cluster
-            .at(0)
-            .send(patch.expect("a header"))
-            .refused(409, "needs_confirm");
+        cluster.at(0).send(patch.expect("a header")).refused(409, "needs_confirm");
     }
     push(&cluster, "mine", "?confirm=mine", "lww.wasm").is(201);
     assert_ne!(current(&cluster, "mine"), first);
-    cluster
-        .at(0)
-        .post("/v1/reconcilers/mine/rollback", "{}")
-        .refused(409, "needs_confirm");
-    cluster
-        .at(0)
-        .post("/v1/reconcilers/mine/rollback?confirm=mine", "{}")
-        .is(200);
+    cluster.at(0).post("/v1/reconcilers/mine/rollback", "{}").refused(409, "needs_confirm");
+    cluster.at(0).post("/v1/reconcilers/mine/rollback?confirm=mine", "{}").is(200);
     assert_eq!(current(&cluster, "mine"), first);
     // What changes nothing is made without a question.
     push(&cluster, "mine", "", "cart-union.wasm").is(200);
@@ -110,10 +88,7 @@ fn states_stay_well_whichever_version_wrote_them() {
     push(&cluster, "bag", "", "pn-counter.wasm").refused(409, "needs_confirm");
     push(&cluster, "bag", "?confirm=bag", "pn-counter.wasm").is(201);
     operate("new", json!({"add": 3})).is(200);
-    assert_eq!(
-        operate("old", json!({"add": "fig"})).is(200).document(),
-        json!({"fig": 2})
-    );
+    assert_eq!(operate("old", json!({"add": "fig"})).is(200).document(), json!({"fig": 2}));
     for node in &cluster.nodes {
         let read = |key: &str| node.http().get(&item("bags", key)).is(200).document();
         assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
@@ -123,24 +98,14 @@ fn states_stay_well_whichever_version_wrote_them() {
     assert_eq!(health["regressed_items"], 1, "{health}");
     assert_eq!(health["last_regression"]["item"], item("bags", "old"));
     let metrics = cluster.at(0).get("/metrics").is(200).text();
-    assert!(
-        metrics.contains("kinfold_reconciler_regressed_items{name=\"bag\"} 1"),
-        "{metrics}"
-    );
+    assert!(metrics.contains("kinfold_reconciler_regressed_items{name=\"bag\"} 1"), "{metrics}");
     let failures = kinfold(&cluster.nodes[2], &["reconciler", "failures", "bag"]);
     assert_eq!(failures.code, Some(7), "{}", failures.err);
-    assert!(
-        failures.out.contains("old") && !failures.out.contains("new"),
-        "{}",
-        failures.out
-    );
+    assert!(failures.out.contains("old") && !failures.out.contains("new"), "{}", failures.out);
     let listed = kinfold(&cluster.nodes[0], &["reconciler", "list"]).out;
     assert!(listed.contains("REFUSES 1 items"), "{listed}");
 
-    cluster
-        .at(0)
-        .post("/v1/reconcilers/bag/rollback?confirm=bag", "{}")
-        .is(200);
+    cluster.at(0).post("/v1/reconcilers/bag/rollback?confirm=bag", "{}").is(200);
     for node in &cluster.nodes {
         let read = |key: &str| node.http().get(&item("bags", key)).is(200).document();
         assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
@@ -151,23 +116,14 @@ fn states_stay_well_whichever_version_wrote_them() {
 fn a_conflict_is_folded_at_a_desk() {
     let cluster = cluster();
     make_table(&cluster, "desks", "cart-union");
-    conflict(
-        &cluster,
-        "desks",
-        "desk",
-        &[r#"{"apple":1}"#, r#"{"pear":1}"#],
-    );
+    conflict(&cluster, "desks", "desk", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     settle(&cluster, "desks", &["desk".to_owned()], 2);
     let file = wasm_path("cart-union.wasm");
     let file = file.to_str().expect("text");
     let node = &cluster.nodes[0];
     let replayed = kinfold(node, &["reconciler", "replay", file, "desks", "desk"]);
     assert_eq!(replayed.code, Some(0), "{}", replayed.err);
-    assert!(
-        replayed.out.contains(r#"{"apple":1,"pear":1}"#),
-        "{}",
-        replayed.out
-    );
+    assert!(replayed.out.contains(r#"{"apple":1,"pear":1}"#), "{}", replayed.out);
     let unlawful = wasm_path("test/mistakes/first_wins.wasm");
     let unlawful = unlawful.to_str().expect("text");
     let replayed = kinfold(node, &["reconciler", "replay", unlawful, "desks", "desk"]);

@@ -60,16 +60,11 @@ fn cluster() -> Turn {
     static CLUSTER: SharedCluster = SharedCluster::new();
     static TURN: Mutex<()> = Mutex::new(());
     let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
-    Turn {
-        shared: CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS))),
-        _turn: turn,
-    }
+    Turn { shared: CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS))), _turn: turn }
 }
 
 fn wasm_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("reconcilers/prebuilt")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("reconcilers/prebuilt").join(name)
 }
 
 fn wasm(name: &str) -> Vec<u8> {
@@ -127,9 +122,7 @@ fn settle(cluster: &Cluster, table: &str, keys: &[String], siblings: usize) {
 }
 
 fn keys(prefix: &str, count: usize) -> Vec<String> {
-    (0..count)
-        .map(|number| format!("{prefix}{number}"))
-        .collect()
+    (0..count).map(|number| format!("{prefix}{number}")).collect()
 }
 
 #[test]
@@ -137,12 +130,7 @@ fn a_table_without_a_reconciler_is_shown_what_a_module_would_make_of_its_conflic
     let cluster = cluster();
     let conflicts = keys("conflict", 5);
     for key in &conflicts {
-        conflict(
-            &cluster,
-            "wishes",
-            key,
-            &[r#"{"apple":1}"#, r#"{"apple":2,"pear":1}"#],
-        );
+        conflict(&cluster, "wishes", key, &[r#"{"apple":1}"#, r#"{"apple":2,"pear":1}"#]);
     }
     let singles = keys("single", 3);
     for key in &singles {
@@ -180,55 +168,27 @@ fn a_table_without_a_reconciler_is_shown_what_a_module_would_make_of_its_conflic
         let reply = cluster.at(1).get(&item("wishes", key)).is(300);
         assert_eq!(reply.siblings().len(), 2);
     }
-    assert_eq!(
-        cluster.at(0).get("/v1/tables/wishes").is(200).document()["reconciler"],
-        "none"
-    );
+    assert_eq!(cluster.at(0).get("/v1/tables/wishes").is(200).document()["reconciler"], "none");
 }
 
 #[test]
 fn a_module_is_compared_with_the_present_one() {
     let cluster = cluster();
-    conflict(
-        &cluster,
-        "baskets",
-        "alike",
-        &[r#"{"apple":1}"#, r#"{"apple":1}"#],
-    );
-    conflict(
-        &cluster,
-        "baskets",
-        "unlike",
-        &[r#"{"apple":1}"#, r#"{"pear":1}"#],
-    );
+    conflict(&cluster, "baskets", "alike", &[r#"{"apple":1}"#, r#"{"apple":1}"#]);
+    conflict(&cluster, "baskets", "unlike", &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     let keys = ["alike".to_owned(), "unlike".to_owned()];
     settle(&cluster, "baskets", &keys, 2);
-    let report = dry_run(
-        &cluster.nodes[0],
-        "baskets",
-        json!({"reconciler": "cart-union"}),
-    );
-    assert_eq!(
-        (&report["same"], &report["different"]),
-        (&json!(2), &json!(0)),
-        "{report}"
-    );
+    let report = dry_run(&cluster.nodes[0], "baskets", json!({"reconciler": "cart-union"}));
+    assert_eq!((&report["same"], &report["different"]), (&json!(2), &json!(0)), "{report}");
 
     let digest = Digest::of(&wasm("released/lww.wasm")).to_string();
     let report = dry_run(&cluster.nodes[1], "baskets", json!({"digest": digest}));
-    assert_eq!(
-        (&report["same"], &report["different"]),
-        (&json!(1), &json!(1)),
-        "{report}"
-    );
+    assert_eq!((&report["same"], &report["different"]), (&json!(1), &json!(1)), "{report}");
     assert_eq!(report["newly_folded"], 0);
     assert_eq!(report["present"]["name"], "cart-union");
     let difference = &report["differences"][0];
     assert_eq!(difference["key"], "unlike");
-    assert_eq!(
-        difference["present"]["value"],
-        json!({"apple": 1, "pear": 1})
-    );
+    assert_eq!(difference["present"]["value"], json!({"apple": 1, "pear": 1}));
     assert_eq!(difference["candidate"]["value"], json!({"pear": 1}));
     let folds = |report: &Value, side: &str| report["costs"][side]["calls"].as_u64();
     assert_eq!(folds(&report, "present"), Some(2));
@@ -241,21 +201,13 @@ fn bytes_are_tried_and_kept_nowhere() {
     for request in ["trap", "spin", "unresolved", "fine"] {
         conflict(&cluster, "wild", request, &[request, request]);
     }
-    let keys: Vec<String> = ["trap", "spin", "unresolved", "fine"]
-        .map(str::to_owned)
-        .into();
+    let keys: Vec<String> = ["trap", "spin", "unresolved", "fine"].map(str::to_owned).into();
     settle(&cluster, "wild", &keys, 2);
     let node = &cluster.nodes[0];
     let files = |folder: &str| {
         let entries = fs::read_dir(node.data_dir().join(folder)).expect("a folder");
         let mut names: Vec<String> = entries
-            .map(|entry| {
-                entry
-                    .expect("an entry")
-                    .file_name()
-                    .into_string()
-                    .expect("text")
-            })
+            .map(|entry| entry.expect("an entry").file_name().into_string().expect("text"))
             .collect();
         names.sort();
         names
@@ -263,39 +215,21 @@ fn bytes_are_tried_and_kept_nowhere() {
     let before = (files("modules"), files("compiled"));
     let bytes = wasm("test/misbehave.wasm");
     let digest = Digest::of(&bytes).to_string();
-    let report = node
-        .http()
-        .send(upload("wild", "", bytes))
-        .is(200)
-        .document();
+    let report = node.http().send(upload("wild", "", bytes)).is(200).document();
     assert_eq!(report["candidate"]["digest"], digest, "{report}");
     assert_eq!(report["candidate"]["stored"], false);
-    assert_eq!(
-        report["candidate"]["laws"]["verdict"], "unlawful",
-        "told, not required"
-    );
+    assert_eq!(report["candidate"]["laws"]["verdict"], "unlawful", "told, not required");
     assert_eq!(report["sibling_sets"], 4);
     assert_eq!(report["failed"], 2);
     assert_eq!(report["unresolved"], 1);
     assert_eq!(report["different"], 1);
     let failures = report["failures"].as_array().expect("reasons");
     assert_eq!(failures.len(), 2, "{failures:?}");
-    let fuel = failures
-        .iter()
-        .find(|one| one["limit"] == "fuel")
-        .expect("one spins");
+    let fuel = failures.iter().find(|one| one["limit"] == "fuel").expect("one spins");
     assert_eq!(fuel["count"], 1);
     assert!(fuel["fuel_max"].as_u64() >= Some(100_000_000), "{fuel}");
-    let trap = failures
-        .iter()
-        .find(|one| one["limit"].is_null())
-        .expect("one traps");
-    assert!(
-        trap["reason"]
-            .as_str()
-            .is_some_and(|why| why.contains("unreachable")),
-        "{trap}"
-    );
+    let trap = failures.iter().find(|one| one["limit"].is_null()).expect("one traps");
+    assert!(trap["reason"].as_str().is_some_and(|why| why.contains("unreachable")), "{trap}");
     let examples = report["failed_examples"].as_array().expect("examples");
     assert_eq!(examples.len(), 2);
 
@@ -307,12 +241,8 @@ fn bytes_are_tried_and_kept_nowhere() {
     // A module that is no module is refused as an upload of it would be.
     let refused = node.http().send(upload("wild", "", b"garbage".to_vec()));
     refused.refused(422, "invalid_module");
-    node.http()
-        .send(upload("wild", "", Vec::new()))
-        .refused(422, "invalid_module");
-    let imports = node
-        .http()
-        .send(upload("wild", "", wasm("test/imports.wasm")));
+    node.http().send(upload("wild", "", Vec::new())).refused(422, "invalid_module");
+    let imports = node.http().send(upload("wild", "", wasm("test/imports.wasm")));
     let detail = imports.refused(422, "invalid_module");
     assert!(detail.contains("bad:clock/wall"), "{detail}");
 }
@@ -322,9 +252,7 @@ fn a_data_type_must_be_able_to_read_every_state() {
     let cluster = cluster();
     let keys = keys("cart", 4);
     for key in &keys {
-        cluster
-            .at(0)
-            .operate(&item("carts", key), json!({"add": "apple"}));
+        cluster.at(0).operate(&item("carts", key), json!({"add": "apple"}));
     }
     settle(&cluster, "carts", &keys, 1);
     let report = dry_run(&cluster.nodes[2], "carts", json!({"reconciler": "or-cart"}));
@@ -334,11 +262,7 @@ fn a_data_type_must_be_able_to_read_every_state() {
     let notes = report["notes"].to_string();
     assert!(notes.contains("eagerly"), "{notes}");
 
-    let report = dry_run(
-        &cluster.nodes[2],
-        "carts",
-        json!({"reconciler": "pn-counter"}),
-    );
+    let report = dry_run(&cluster.nodes[2], "carts", json!({"reconciler": "pn-counter"}));
     assert_eq!(report["unreadable"], 4, "{report}");
     assert_eq!(report["same"], 0);
     let examples = report["unreadable_examples"].as_array().expect("examples");
@@ -378,26 +302,17 @@ fn every_item_is_counted_once_wherever_it_lies() {
         assert_eq!(report["different"], 60);
         let replicas = report["replicas"].as_array().expect("replicas");
         assert_eq!(replicas.len(), 3, "each item lies on one node only");
-        let partitions: u64 = replicas
-            .iter()
-            .map(|replica| replica["partitions"].as_u64().expect("a count"))
-            .sum();
+        let partitions: u64 =
+            replicas.iter().map(|replica| replica["partitions"].as_u64().expect("a count")).sum();
         assert_eq!(report["partitions"]["all"], partitions);
         assert_eq!(report["differences"].as_array().map(Vec::len), Some(10));
     }
-    let report = dry_run(
-        &cluster.nodes[0],
-        "alone",
-        json!({"reconciler": "lww", "limit": 7}),
-    );
+    let report = dry_run(&cluster.nodes[0], "alone", json!({"reconciler": "lww", "limit": 7}));
     assert_eq!(report["sibling_sets"], 7, "{report}");
     assert_eq!(report["stopped"], "limit");
     assert_eq!(report["complete"], false);
     let report = dry_run(&cluster.nodes[0], "empty", json!({"reconciler": "lww"}));
-    assert_eq!(
-        (&report["items"], &report["complete"]),
-        (&json!(0), &json!(true))
-    );
+    assert_eq!((&report["items"], &report["complete"]), (&json!(0), &json!(true)));
 }
 
 #[test]
@@ -408,10 +323,8 @@ fn wrong_requests_are_refused_clearly() {
     post("wishes", r#"{"reconciler":"nobody"}"#).refused(404, "no_such_reconciler");
     let unknown = format!(r#"{{"digest":"{}"}}"#, Digest::of(b"unknown"));
     post("wishes", &unknown).refused(404, "no_such_reconciler");
-    let other = format!(
-        r#"{{"reconciler":"lww","digest":"{}"}}"#,
-        Digest::of(&wasm("or-cart.wasm"))
-    );
+    let other =
+        format!(r#"{{"reconciler":"lww","digest":"{}"}}"#, Digest::of(&wasm("or-cart.wasm")));
     post("wishes", &other).refused(404, "no_such_reconciler");
     for (body, names) in [
         ("{}", "reconciler"),
@@ -429,32 +342,17 @@ fn wrong_requests_are_refused_clearly() {
         assert!(detail.contains(names), "{body}: {detail}");
     }
     let at = |query: &str| upload("wishes", query, wasm("lww.wasm"));
-    for query in [
-        "?limit=0",
-        "?limit=x",
-        "?limit=100001",
-        "?limit=",
-        "?speed=1",
-    ] {
+    for query in ["?limit=0", "?limit=x", "?limit=100001", "?limit=", "?speed=1"] {
         cluster.at(0).send(at(query)).refused(400, "bad_request");
     }
-    let query = Request::post(
-        format!("{}?limit=7", path("wishes")),
-        r#"{"reconciler":"lww"}"#,
-    );
+    let query = Request::post(format!("{}?limit=7", path("wishes")), r#"{"reconciler":"lww"}"#);
     cluster.at(0).send(query).refused(400, "bad_request");
     let text = Request::post(path("wishes"), "lww").content_type("text/plain");
     let text = cluster.at(0).send(text.expect("a header"));
     text.refused(415, "unsupported_media_type");
-    cluster
-        .at(0)
-        .get(&path("wishes"))
-        .refused(405, "method_not_allowed");
-    let html = with(
-        Request::post(path("wishes"), r#"{"reconciler":"lww"}"#),
-        "accept",
-        "text/html",
-    );
+    cluster.at(0).get(&path("wishes")).refused(405, "method_not_allowed");
+    let html =
+        with(Request::post(path("wishes"), r#"{"reconciler":"lww"}"#), "accept", "text/html");
     cluster.at(0).send(html).refused(406, "not_acceptable");
 }
 
@@ -467,10 +365,7 @@ fn a_module_that_the_table_could_not_use_is_refused_before_it_is_tried() {
     for refused in [folds, sent] {
         let detail = refused.refused(422, "invalid_module");
         assert!(detail.contains("folds siblings"), "{detail}");
-        assert!(
-            detail.contains("a strict table takes data types"),
-            "{detail}"
-        );
+        assert!(detail.contains("a strict table takes data types"), "{detail}");
     }
     cluster.at(0).post(&path("firm"), named("or-cart")).is(200);
     let strict = cluster.at(0).post(&path("carts"), named("counter"));
@@ -482,16 +377,12 @@ fn a_module_that_the_table_could_not_use_is_refused_before_it_is_tried() {
 fn progress_comes_line_by_line() {
     let cluster = cluster();
     let request = Request::post(path("empty"), r#"{"reconciler":"lww"}"#);
-    let reply = cluster
-        .at(0)
-        .send(with(request, "accept", "application/x-ndjson"));
+    let reply = cluster.at(0).send(with(request, "accept", "application/x-ndjson"));
     let reply = reply.is(200);
     assert_eq!(reply.header("content-type"), Some("application/x-ndjson"));
     let text = reply.text();
-    let events: Vec<Value> = text
-        .lines()
-        .map(|line| serde_json::from_str(line).expect("each line is JSON"))
-        .collect();
+    let events: Vec<Value> =
+        text.lines().map(|line| serde_json::from_str(line).expect("each line is JSON")).collect();
     let (last, progress) = events.split_last().expect("some lines");
     assert_eq!(last["event"], "report", "{text}");
     assert_eq!(last["report"]["complete"], true);
@@ -525,21 +416,11 @@ fn kinfold(node: &Node, arguments: &[&str]) -> Ran {
 
 #[test]
 fn the_command_shows_differences_and_ends_with_a_code_of_its_own() {
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[tables.notes]\nn = 1\nreconciler = \"cart-union\"\n"),
-    );
+    let cluster =
+        Cluster::start(1, Plan::with("[tables.notes]\nn = 1\nreconciler = \"cart-union\"\n"));
     let node = &cluster.nodes[0];
-    conflict(
-        &cluster,
-        "notes",
-        "shopping",
-        &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#],
-    );
-    let same = kinfold(
-        node,
-        &["reconciler", "dry-run", "cart-union", "--table", "notes"],
-    );
+    conflict(&cluster, "notes", "shopping", &[r#"{"apple":1,"egg":6}"#, r#"{"pear":1,"egg":6}"#]);
+    let same = kinfold(node, &["reconciler", "dry-run", "cart-union", "--table", "notes"]);
     assert_eq!(same.code, Some(0), "{}", same.err);
     assert!(same.out.contains("sibling sets"), "{}", same.out);
     assert!(!same.out.contains('≠'), "{}", same.out);
@@ -549,42 +430,19 @@ fn the_command_shows_differences_and_ends_with_a_code_of_its_own() {
     let ran = kinfold(node, &["reconciler", "dry-run", file, "--table", "notes"]);
     assert_eq!(ran.code, Some(7), "{}", ran.err);
     assert!(ran.err.contains("1 differ"), "{}", ran.err);
-    for text in [
-        "kept nowhere",
-        "shopping",
-        "≠   apple: 1",
-        "    egg: 6",
-        "fuel p50",
-    ] {
+    for text in ["kept nowhere", "shopping", "≠   apple: 1", "    egg: 6", "fuel p50"] {
         assert!(ran.out.contains(text), "{text} is not in\n{}", ran.out);
     }
     let digest = Digest::of(&wasm("released/lww.wasm")).to_string();
-    let arguments = [
-        "reconciler",
-        "dry-run",
-        &digest,
-        "--table",
-        "notes",
-        "--limit",
-        "5",
-        "--json",
-    ];
+    let arguments =
+        ["reconciler", "dry-run", &digest, "--table", "notes", "--limit", "5", "--json"];
     let ran = kinfold(node, &arguments);
     assert_eq!(ran.code, Some(7), "{}", ran.err);
     let report: Value = serde_json::from_str(&ran.out).expect("one JSON document");
-    assert_eq!(
-        (&report["different"], &report["limit"]),
-        (&json!(1), &json!(5))
-    );
+    assert_eq!((&report["different"], &report["limit"]), (&json!(1), &json!(5)));
 
-    let ran = kinfold(
-        node,
-        &["reconciler", "dry-run", "nobody", "--table", "notes"],
-    );
+    let ran = kinfold(node, &["reconciler", "dry-run", "nobody", "--table", "notes"]);
     assert_eq!(ran.code, Some(3), "{}", ran.err);
-    let ran = kinfold(
-        node,
-        &["reconciler", "dry-run", "no/such.wasm", "--table", "notes"],
-    );
+    let ran = kinfold(node, &["reconciler", "dry-run", "no/such.wasm", "--table", "notes"]);
     assert_eq!(ran.code, Some(1), "{}", ran.err);
 }

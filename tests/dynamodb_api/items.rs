@@ -60,10 +60,7 @@ fn a_conditional_update_applies_only_while_its_condition_holds() {
     });
     let sold = table.call("UpdateItem", sale.clone());
     assert_eq!(sold["Attributes"], json!({"stock": {"N": "1"}}));
-    assert_eq!(
-        sold["ConsumedCapacity"]["CapacityUnits"].as_f64(),
-        Some(1.0)
-    );
+    assert_eq!(sold["ConsumedCapacity"]["CapacityUnits"].as_f64(), Some(1.0));
     let sold_out = table.rejected("UpdateItem", sale, "ConditionalCheckFailedException");
     assert_eq!(sold_out["Item"], with_stock("0"));
 
@@ -83,10 +80,7 @@ fn legacy_parameters_update_and_project() {
     table.call("UpdateItem", add.clone());
     table.rejected("UpdateItem", add, "ConditionalCheckFailedException");
     let get = json!({"Key": key("a", 1), "AttributesToGet": ["tags"]});
-    assert_eq!(
-        table.call("GetItem", get)["Item"],
-        json!({"tags": {"SS": ["x"]}})
-    );
+    assert_eq!(table.call("GetItem", get)["Item"], json!({"tags": {"SS": ["x"]}}));
 }
 
 #[test]
@@ -99,17 +93,11 @@ fn an_sdk_retry_gets_the_first_response_and_is_applied_once() {
         "ReturnValues": "UPDATED_NEW",
     }));
     for attempt in ["attempt=1", "attempt=2"] {
-        let headers = [
-            ("amz-sdk-invocation-id", "one"),
-            ("amz-sdk-request", attempt),
-        ];
+        let headers = [("amz-sdk-invocation-id", "one"), ("amz-sdk-request", attempt)];
         let (_, response) = send("UpdateItem", &increment, &headers);
         assert_eq!(response["Attributes"]["n"], json!({"N": "1"}), "{response}");
     }
-    assert_eq!(
-        call("UpdateItem", increment)["Attributes"]["n"],
-        json!({"N": "2"})
-    );
+    assert_eq!(call("UpdateItem", increment)["Attributes"]["n"], json!({"N": "2"}));
 }
 
 #[test]
@@ -122,10 +110,7 @@ fn batches_write_and_read_several_items() {
     rejected("BatchWriteItem", duplicates, "ValidationException");
     assert_eq!(table.get(key("new", 1)), json!(null));
 
-    let written = call(
-        "BatchWriteItem",
-        json!({"RequestItems": {"batches": [put, delete]}}),
-    );
+    let written = call("BatchWriteItem", json!({"RequestItems": {"batches": [put, delete]}}));
     assert_eq!(written["UnprocessedItems"], json!({}));
     let keys = json!({"Keys": [key("old", 1), key("new", 1)]});
     let read = call("BatchGetItem", json!({"RequestItems": {"batches": keys}}));
@@ -143,32 +128,17 @@ fn partiql_statements_insert_update_select_and_delete() {
     call("ExecuteStatement", insert.clone());
     rejected("ExecuteStatement", insert, "DuplicateItemException");
 
-    let update = |sk: i64| {
-        statement(&format!(
-            "UPDATE statements SET n = 5 WHERE pk = 'a' AND sk = {sk}"
-        ))
-    };
-    let batch = call(
-        "BatchExecuteStatement",
-        json!({"Statements": [update(1), update(2)]}),
-    );
+    let update =
+        |sk: i64| statement(&format!("UPDATE statements SET n = 5 WHERE pk = 'a' AND sk = {sk}"));
+    let batch = call("BatchExecuteStatement", json!({"Statements": [update(1), update(2)]}));
     assert_eq!(batch["Responses"][0]["Error"], json!(null));
-    assert_eq!(
-        batch["Responses"][1]["Error"]["Code"],
-        "ConditionalCheckFailed"
-    );
+    assert_eq!(batch["Responses"][1]["Error"]["Code"], "ConditionalCheckFailed");
     let select = statement("SELECT n FROM statements WHERE pk = 'a'");
-    assert_eq!(
-        call("ExecuteStatement", select)["Items"],
-        json!([{"n": {"N": "5"}}])
-    );
+    assert_eq!(call("ExecuteStatement", select)["Items"], json!([{"n": {"N": "5"}}]));
 
     let delete = statement("DELETE FROM statements WHERE pk = 'a' AND sk = 1");
     let insert = statement("INSERT INTO statements VALUE {'pk': 'b', 'sk': 2}");
-    call(
-        "ExecuteTransaction",
-        json!({"TransactStatements": [delete, insert]}),
-    );
+    call("ExecuteTransaction", json!({"TransactStatements": [delete, insert]}));
     assert_eq!(table.pages("Scan", json!({})), [key("b", 2)]);
 }
 

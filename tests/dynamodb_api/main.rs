@@ -210,13 +210,7 @@ impl Table {
 fn malformed_requests_get_errors_in_the_format_of_dynamodb() {
     let (json, list) = ("application/x-amz-json-1.0", "DynamoDB_20120810.ListTables");
     for (body, content_type, target, status, expected) in [
-        (
-            "{}",
-            "text/plain",
-            list,
-            404,
-            "<UnknownOperationException/>",
-        ),
+        ("{}", "text/plain", list, 404, "<UnknownOperationException/>"),
         ("{", json, list, 400, "#SerializationException"),
         ("{}", json, "nothing", 400, "#UnknownOperationException"),
     ] {
@@ -227,10 +221,6 @@ fn malformed_requests_get_errors_in_the_format_of_dynamodb() {
         assert_eq!(reply.header("x-amzn-requestid").map(str::len), Some(52));
         assert!(reply.header("x-amz-crc32").is_some());
     }
-    rejected(
-        "ListTables",
-        json!({"Limit": "1"}),
-        "SerializationException",
-    );
+    rejected("ListTables", json!({"Limit": "1"}), "SerializationException");
     rejected("ListTables", json!({"Limit": 0}), "ValidationException");
 }

@@ -9,10 +9,7 @@ const SORT_KEYS: [i64; 5] = [-21, -2, 0, 9, 10];
 
 fn sort_keys(items: &[Value]) -> Vec<i64> {
     let number = |item: &Value| item["sk"]["N"].as_str()?.parse().ok();
-    items
-        .iter()
-        .map(|item| number(item).expect("a sort key"))
-        .collect()
+    items.iter().map(|item| number(item).expect("a sort key")).collect()
 }
 
 fn attribute_definitions() -> Value {
@@ -40,13 +37,7 @@ fn a_query_pages_through_key_ranges_in_both_directions() {
         table.put(key("p", sk));
         table.put(key("other", sk));
     }
-    for (operator, range) in [
-        ("<", 0..2),
-        ("<=", 0..3),
-        ("=", 2..3),
-        (">=", 2..5),
-        (">", 3..5),
-    ] {
+    for (operator, range) in [("<", 0..2), ("<=", 0..3), ("=", 2..3), (">=", 2..5), (">", 3..5)] {
         for forward in [true, false] {
             let query = json!({
                 "KeyConditionExpression": format!("pk = :p AND sk {operator} :zero"),
@@ -58,11 +49,7 @@ fn a_query_pages_through_key_ranges_in_both_directions() {
             if !forward {
                 expected.reverse();
             }
-            assert_eq!(
-                sort_keys(&table.pages("Query", query)),
-                expected,
-                "{operator}"
-            );
+            assert_eq!(sort_keys(&table.pages("Query", query)), expected, "{operator}");
         }
     }
 }
@@ -73,12 +60,7 @@ fn scan_segments_cover_each_item_once_and_filters_apply_after_reading() {
     for number in 0..20 {
         table.put(key(&format!("p{number}"), number));
     }
-    let segment = |n| {
-        table.pages(
-            "Scan",
-            json!({"Segment": n, "TotalSegments": 3, "Limit": 4}),
-        )
-    };
+    let segment = |n| table.pages("Scan", json!({"Segment": n, "TotalSegments": 3, "Limit": 4}));
     let mut found = sort_keys(&(0..3).flat_map(segment).collect::<Vec<_>>());
     found.sort_unstable();
     assert_eq!(found, (0..20).collect::<Vec<_>>());
@@ -88,10 +70,7 @@ fn scan_segments_cover_each_item_once_and_filters_apply_after_reading() {
         "ExpressionAttributeValues": {":five": {"N": "5"}},
     });
     let page = table.call("Scan", filter);
-    assert_eq!(
-        (&page["Count"], &page["ScannedCount"]),
-        (&json!(5), &json!(20))
-    );
+    assert_eq!((&page["Count"], &page["ScannedCount"]), (&json!(5), &json!(20)));
 }
 
 #[test]
@@ -110,10 +89,7 @@ fn a_local_index_sorts_by_its_own_key() {
         "KeyConditionExpression": "pk = :p",
         "ExpressionAttributeValues": {":p": {"S": "p"}},
     });
-    assert_eq!(
-        table.pages("Query", query),
-        [coloured(2, "blue"), coloured(1, "red")]
-    );
+    assert_eq!(table.pages("Query", query), [coloured(2, "blue"), coloured(1, "red")]);
 }
 
 #[test]
@@ -145,11 +121,7 @@ fn a_global_index_is_backfilled_follows_writes_and_can_be_deleted() {
     wait_for(coloured(2, "red"));
 
     let wrong_type = merged(key("p", 3), json!({"colour": {"N": "1"}}));
-    table.rejected(
-        "PutItem",
-        json!({"Item": wrong_type}),
-        "ValidationException",
-    );
+    table.rejected("PutItem", json!({"Item": wrong_type}), "ValidationException");
     let delete = json!({"GlobalSecondaryIndexUpdates": [{"Delete": {"IndexName": "global"}}]});
     table.call("UpdateTable", delete);
     table.rejected("Query", red, "ValidationException");

@@ -15,10 +15,7 @@ fn records(table: &Table, iterator_type: &str) -> Vec<Value> {
     let arn = table.call("ListStreams", json!({}))["Streams"][0]["StreamArn"].take();
     let stream = call("DescribeStream", json!({"StreamArn": arn}));
     let mut records = Vec::new();
-    for shard in stream["StreamDescription"]["Shards"]
-        .as_array()
-        .expect("shards")
-    {
+    for shard in stream["StreamDescription"]["Shards"].as_array().expect("shards") {
         let request = json!({
             "StreamArn": arn,
             "ShardId": shard["ShardId"],
@@ -43,10 +40,7 @@ fn a_stream_has_each_change_of_an_item_in_order() {
         let images = &record["dynamodb"];
         json!([record["eventName"], images["OldImage"], images["NewImage"]])
     };
-    let found: Value = records(&table, "TRIM_HORIZON")
-        .iter()
-        .map(summary)
-        .collect();
+    let found: Value = records(&table, "TRIM_HORIZON").iter().map(summary).collect();
     let expected = json!([
         ["INSERT", null, version("1")],
         ["MODIFY", version("1"), version("2")],
@@ -73,8 +67,5 @@ fn ttl_deletes_expired_items_and_the_stream_attributes_that_to_the_service() {
             |it: &Value| it["eventName"] == "REMOVE" && it["userIdentity"]["Type"] == "Service";
         records(&table, "TRIM_HORIZON").iter().any(is_expiry)
     });
-    assert_eq!(
-        table.pages("Scan", json!({})),
-        [expiring("tomorrow", now_s + 86_400)]
-    );
+    assert_eq!(table.pages("Scan", json!({})), [expiring("tomorrow", now_s + 86_400)]);
 }

@@ -12,11 +12,7 @@ fn is_listed(name: &str) -> bool {
 #[test]
 fn a_table_is_created_protected_and_deleted() {
     let table = Table::create("lifecycle", json!({"DeletionProtectionEnabled": true}));
-    rejected(
-        "CreateTable",
-        definition("lifecycle"),
-        "ResourceInUseException",
-    );
+    rejected("CreateTable", definition("lifecycle"), "ResourceInUseException");
     assert_eq!(table.describe()["KeySchema"], key_schema("pk", "sk"));
     assert!(is_listed("lifecycle"));
     table.put(key("a", 1));
@@ -25,25 +21,14 @@ fn a_table_is_created_protected_and_deleted() {
     table.call("UpdateTable", json!({"DeletionProtectionEnabled": false}));
     table.call("DeleteTable", json!({}));
     until("the table is gone", || !is_listed("lifecycle"));
-    table.rejected(
-        "GetItem",
-        json!({"Key": key("a", 1)}),
-        "ResourceNotFoundException",
-    );
-    assert_eq!(
-        Table::create("lifecycle", json!({})).get(key("a", 1)),
-        json!(null)
-    );
+    table.rejected("GetItem", json!({"Key": key("a", 1)}), "ResourceNotFoundException");
+    assert_eq!(Table::create("lifecycle", json!({})).get(key("a", 1)), json!(null));
 }
 
 #[test]
 fn a_key_without_an_attribute_definition_creates_no_table() {
     let undefined = json!({"KeySchema": key_schema("pk", "other")});
-    rejected(
-        "CreateTable",
-        merged(definition("undefined"), undefined),
-        "ValidationException",
-    );
+    rejected("CreateTable", merged(definition("undefined"), undefined), "ValidationException");
     assert!(!is_listed("undefined"));
 }
 
@@ -52,14 +37,8 @@ fn tags_are_added_and_removed() {
     let tag = |name: &str| json!({"Key": name, "Value": "1"});
     let table = Table::create("tagged", json!({"Tags": [tag("a")]}));
     let arn = &table.describe()["TableArn"];
-    call(
-        "TagResource",
-        json!({"ResourceArn": arn, "Tags": [tag("b"), tag("c")]}),
-    );
-    call(
-        "UntagResource",
-        json!({"ResourceArn": arn, "TagKeys": ["b"]}),
-    );
+    call("TagResource", json!({"ResourceArn": arn, "Tags": [tag("b"), tag("c")]}));
+    call("UntagResource", json!({"ResourceArn": arn, "TagKeys": ["b"]}));
     let listed = call("ListTagsOfResource", json!({"ResourceArn": arn}));
     assert_eq!(listed["Tags"], json!([tag("a"), tag("c")]));
 }

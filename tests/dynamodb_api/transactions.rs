@@ -34,25 +34,16 @@ fn balances(table: &Table) -> Vec<Value> {
         ACCOUNTS.map(|account| json!({"Get": table.request(json!({"Key": key(account, 0)}))}));
     let read = call("TransactGetItems", json!({"TransactItems": gets}));
     let responses = read["Responses"].as_array().expect("responses").iter();
-    responses
-        .map(|it| it["Item"]["balance"]["N"].clone())
-        .collect()
+    responses.map(|it| it["Item"]["balance"]["N"].clone()).collect()
 }
 
 #[test]
 fn a_transaction_applies_all_of_its_writes_or_none() {
     let table = open_accounts("atomic");
     let overdraft = withdraw(&table, [1, 1, 1, 1, 11, 1]);
-    let cancelled = rejected(
-        "TransactWriteItems",
-        overdraft,
-        "TransactionCanceledException",
-    );
+    let cancelled = rejected("TransactWriteItems", overdraft, "TransactionCanceledException");
     assert_eq!(cancelled["CancellationReasons"][0]["Code"], "None");
-    assert_eq!(
-        cancelled["CancellationReasons"][4]["Code"],
-        "ConditionalCheckFailed"
-    );
+    assert_eq!(cancelled["CancellationReasons"][4]["Code"], "ConditionalCheckFailed");
     assert_eq!(balances(&table), ["10"; 6]);
 
     call("TransactWriteItems", withdraw(&table, [1, 2, 3, 4, 5, 6]));
@@ -62,18 +53,10 @@ fn a_transaction_applies_all_of_its_writes_or_none() {
 #[test]
 fn a_client_request_token_deduplicates_a_transaction() {
     let table = open_accounts("tokens");
-    let request = |amount| {
-        merged(
-            withdraw(&table, [amount; 6]),
-            json!({"ClientRequestToken": "t"}),
-        )
-    };
+    let request =
+        |amount| merged(withdraw(&table, [amount; 6]), json!({"ClientRequestToken": "t"}));
     call("TransactWriteItems", request(1));
     call("TransactWriteItems", request(1));
-    rejected(
-        "TransactWriteItems",
-        request(2),
-        "IdempotentParameterMismatchException",
-    );
+    rejected("TransactWriteItems", request(2), "IdempotentParameterMismatchException");
     assert_eq!(balances(&table), ["9"; 6]);
 }

@@ -10,11 +10,8 @@ const BETWEEN: usize = 60;
 
 fn lied_to(plan: Plan) -> (Cluster, Vec<Shim>) {
     let cluster = Cluster::prepare(3, plan);
-    let shims: Vec<Shim> = cluster
-        .nodes
-        .iter()
-        .map(|node| Shim::under(node, cluster.dir()))
-        .collect();
+    let shims: Vec<Shim> =
+        cluster.nodes.iter().map(|node| Shim::under(node, cluster.dir())).collect();
     (cluster, shims)
 }
 
@@ -34,10 +31,7 @@ fn clocks_are_an_hour_off_and_step() {
     let first = cluster.at(0).put(&format!("{path}?w=all"), "ahead").is(204);
     let read = cluster.at(1).get(&path).is(200);
     assert_eq!(read.text(), "ahead");
-    cluster
-        .at(1)
-        .put_with(&format!("{path}?w=all"), "behind", &read.token())
-        .is(204);
+    cluster.at(1).put_with(&format!("{path}?w=all"), "behind", &read.token()).is(204);
     assert_eq!(cluster.at(2).get(&path).is(200).text(), "behind");
     drop(first);
     let written = |node: usize| {
@@ -48,9 +42,8 @@ fn clocks_are_an_hour_off_and_step() {
     let before = written(1);
 
     let history = work_under(&cluster, |progress| {
-        for (step, offsets) in [[-HOUR, HOUR, 0], [0, 0, HOUR], [HOUR, -24 * HOUR, -HOUR]]
-            .into_iter()
-            .enumerate()
+        for (step, offsets) in
+            [[-HOUR, HOUR, 0], [0, 0, HOUR], [HOUR, -24 * HOUR, -HOUR]].into_iter().enumerate()
         {
             progress.wait_for(BETWEEN);
             for (shim, offset) in shims.iter().zip(offsets) {
@@ -72,10 +65,7 @@ fn clocks_are_an_hour_off_and_step() {
 
     // A day behind what it wrote last, and yet later.
     let read = cluster.at(1).get(&path).is(200);
-    cluster
-        .at(1)
-        .put_with(&format!("{path}?w=all"), "last", &read.token())
-        .is(204);
+    cluster.at(1).put_with(&format!("{path}?w=all"), "last", &read.token()).is(204);
     assert!(written(1) > before, "{} after {before}", written(1));
     for node in &cluster.nodes {
         assert_eq!(node.http().get(&path).is(200).text(), "last");

@@ -26,23 +26,15 @@ impl Slow {
     fn begin(cluster: &Cluster, key: &str, bytes: usize, sent: usize) -> Slow {
         let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
         let path = item("raw", key);
-        write!(
-            stream,
-            "PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {bytes}\r\n\r\n"
-        )
-        .expect("it is taken");
+        write!(stream, "PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {bytes}\r\n\r\n")
+            .expect("it is taken");
         stream.write_all(&vec![b'x'; sent]).expect("it is taken");
-        Slow {
-            stream,
-            left: bytes - sent,
-        }
+        Slow { stream, left: bytes - sent }
     }
 
     /// Sends the rest, and returns the status line.
     fn end(mut self) -> String {
-        self.stream
-            .write_all(&vec![b'x'; self.left])
-            .expect("it is taken");
+        self.stream.write_all(&vec![b'x'; self.left]).expect("it is taken");
         answer(&mut self.stream)
     }
 }
@@ -89,9 +81,8 @@ fn too_many_requests_are_refused_before_they_are_read() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     let cores = std::thread::available_parallelism().map_or(1, usize::from);
     let room = (128 * cores).clamp(256, 1024);
-    let slow: Vec<Slow> = (0..room)
-        .map(|number| Slow::begin(&cluster, &format!("slow-{number}"), 10, 9))
-        .collect();
+    let slow: Vec<Slow> =
+        (0..room).map(|number| Slow::begin(&cluster, &format!("slow-{number}"), 10, 9)).collect();
     wait_in_flight(&cluster, room);
     refused(&cluster, Request::put(item("raw", "one-more"), "v"));
     refused(&cluster, Request::get(item("raw", "slow-1")));
@@ -111,9 +102,7 @@ fn too_many_requests_are_refused_before_they_are_read() {
         "{metrics}"
     );
     until("the log tells of it", || {
-        cluster.nodes[0]
-            .said()
-            .contains("overloaded: requests were refused")
+        cluster.nodes[0].said().contains("overloaded: requests were refused")
     });
 }
 
@@ -225,14 +214,9 @@ fn who_is_silent_for_long_is_let_go() {
         }
         let mut rest = Vec::new();
         // Ends when the node closes, and not before.
-        stream
-            .read_to_end(&mut rest)
-            .expect("it is closed in order");
+        stream.read_to_end(&mut rest).expect("it is closed in order");
         let silence_ms = now_ms() - begun_ms;
-        assert!(
-            silence_ms >= SILENCE.as_millis(),
-            "{said:?}: {silence_ms} ms"
-        );
+        assert!(silence_ms >= SILENCE.as_millis(), "{said:?}: {silence_ms} ms");
     };
     std::thread::scope(|scope| {
         for said in ["", "GET /healthz HT", get] {
@@ -258,10 +242,7 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
     cluster.start_all();
     let path = item("raw", "heavy");
     for version in 0..VERSIONS {
-        cluster
-            .at(0)
-            .put(&path, vec![version as u8; 1 << 20])
-            .is(204);
+        cluster.at(0).put(&path, vec![version as u8; 1 << 20]).is(204);
     }
     // A new process knows of the item once it has gone through its rows.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));

@@ -101,36 +101,23 @@ fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
         }
         told.check(http);
         set_full(false);
-        eventually("there is room again", || {
-            told.put(http).then_some(()).ok_or("507".to_owned())
-        });
+        eventually("there is room again", || told.put(http).then_some(()).ok_or("507".to_owned()));
         told.check(http);
     }
-    println!(
-        "a full disk: {} stored, {} refused with 507",
-        told.stored.len(),
-        told.refused.len()
-    );
+    println!("a full disk: {} stored, {} refused with 507", told.stored.len(), told.refused.len());
     // Also a crash amid it leaves everything readable.
     set_full(true);
-    eventually("the disk is full", || {
-        if told.put(http) {
-            Err(String::new())
-        } else {
-            Ok(())
-        }
-    });
+    eventually("the disk is full", || if told.put(http) { Err(String::new()) } else { Ok(()) });
     let node = &cluster.nodes[0];
     node.kill9();
     node.start();
-    let serves = eventually(
-        "it serves from a full disk, or says that it cannot",
-        || match node.not_ready() {
+    let serves = eventually("it serves from a full disk, or says that it cannot", || {
+        match node.not_ready() {
             None => Ok(true),
             Some(_) if node.has_ended() => Ok(false),
             Some(reason) => Err(reason),
-        },
-    );
+        }
+    });
     println!("a restart on a full disk: the node serves: {serves}");
     if serves {
         told.check(http);
@@ -144,9 +131,7 @@ fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
         node.start();
         node.wait_ready();
     }
-    eventually("there is room again", || {
-        told.put(http).then_some(()).ok_or("507".to_owned())
-    });
+    eventually("there is room again", || told.put(http).then_some(()).ok_or("507".to_owned()));
     told.check(http);
     assert_eq!(node.stop().code(), Some(0));
     check_integrity(&node.data_dir());
@@ -214,11 +199,7 @@ fn a_disk_that_values_have_filled_is_emptied_by_deletions() {
     let http = cluster.at(0);
     let value = "x".repeat(100_000);
     let mut stored = 0;
-    while http
-        .put(&item("raw", format!("k{stored}")), value.clone())
-        .status
-        == 204
-    {
+    while http.put(&item("raw", format!("k{stored}")), value.clone()).status == 204 {
         stored += 1;
     }
     assert!(stored > 200, "{stored} values filled the disk");
@@ -269,9 +250,7 @@ fn a_failed_sync_ends_the_process() {
     let mut told = Told::default();
     assert!(told.put(node.http()));
     shim.fail_sync(true);
-    let unsure = node
-        .http()
-        .try_send(Request::put(item("raw", "unsure"), "v"));
+    let unsure = node.http().try_send(Request::put(item("raw", "unsure"), "v"));
     assert!(unsure.is_err(), "nobody is told anything: {unsure:?}");
     assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
     let said = node.said();
@@ -302,9 +281,7 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     node.set_args(&["--durability", "os"]);
     cluster.start_all();
     // Once the groups have finished their first writes, only membership records are written.
-    node.http()
-        .put(&format!("{}?timeout_ms=60000", item("locks", "k")), "v")
-        .is(204);
+    node.http().put(&format!("{}?timeout_ms=60000", item("locks", "k")), "v").is(204);
     let modified = || {
         ["items-00.db-wal", "strict/items-00.db-wal"].map(|file| {
             let metadata = std::fs::metadata(node.data_dir().join(file));
@@ -312,19 +289,12 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
         })
     };
     let (mut before, mut records) = (modified(), 0);
-    until(
-        "two records are written while the groups write nothing",
-        || {
-            let now = modified();
-            records = if now[1] == before[1] {
-                records + u32::from(now[0] != before[0])
-            } else {
-                0
-            };
-            before = now;
-            records == 2
-        },
-    );
+    until("two records are written while the groups write nothing", || {
+        let now = modified();
+        records = if now[1] == before[1] { records + u32::from(now[0] != before[0]) } else { 0 };
+        before = now;
+        records == 2
+    });
     shim.fail_sync(true);
     assert_eq!(node.wait_end().code(), Some(EXIT_FAILED_SYNC));
 }
@@ -370,11 +340,7 @@ fn a_program_that_reads_a_file_for_long_makes_nobody_wait() {
         let path = item("raw", format!("k{number}"));
         node.http().put(&path, value.clone()).is(204);
     }
-    assert_eq!(
-        count(&reader),
-        seen,
-        "it still reads what was there at first"
-    );
+    assert_eq!(count(&reader), seen, "it still reads what was there at first");
     let warning = "a program reads the file and does not finish";
     eventually("the log says who holds it", || {
         let said = node.said();
@@ -398,10 +364,8 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
         return;
     }
     let cluster = Cluster::prepare(3, Plan::with("[tables.raw]\nchanges = \"1h\"\n"));
-    let shims: Vec<Shim> = cluster.nodes[1..]
-        .iter()
-        .map(|node| Shim::under(node, cluster.dir()))
-        .collect();
+    let shims: Vec<Shim> =
+        cluster.nodes[1..].iter().map(|node| Shim::under(node, cluster.dir())).collect();
     cluster.start_all();
     let changes = |cursor: &str| {
         let path = format!("/v1/tables/raw/changes?limit=1000&cursor={cursor}");
@@ -434,9 +398,7 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
     shims[1].no_space(true);
     until("no write is taken", || {
         // There may be room in a log for the first.
-        let reply = cluster
-            .at(1)
-            .put(&item("raw", "late"), "x".repeat(VALUE_BYTES));
+        let reply = cluster.at(1).put(&item("raw", "late"), "x".repeat(VALUE_BYTES));
         !reply.status.is_success()
     });
     for shim in &shims {
@@ -460,18 +422,14 @@ fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full(
     let shims: Vec<Shim> = cluster.nodes.iter().map(shim).collect();
     cluster.start_all();
     let first = cluster.at(0);
-    first
-        .put("/v1/tables/locks", r#"{"consistency":"strict"}"#)
-        .is(201);
+    first.put("/v1/tables/locks", r#"{"consistency":"strict"}"#).is(201);
     let path = format!("{}?timeout_ms=30000", item("locks", "one"));
     first.put(&path, "kept").is(204);
     for shim in &shims[1..] {
         shim.no_space(true);
     }
     for node in &cluster.nodes[1..] {
-        until("a record finds no room", || {
-            node.data_dir().join("was-full").exists()
-        });
+        until("a record finds no room", || node.data_dir().join("was-full").exists());
     }
     // The disks stay full until the nodes have used up the heartbeats that their records reserved.
     std::thread::sleep(std::time::Duration::from_secs(4));

@@ -20,10 +20,8 @@ pub fn full_service(cluster: &Cluster) -> Duration {
 
 /// How many copies this node has mended after reads since it started.
 fn read_repairs(node: &Node) -> Result<u64, String> {
-    let reply = node
-        .http()
-        .try_send(Request::get("/metrics"))
-        .map_err(|error| error.to_string())?;
+    let reply =
+        node.http().try_send(Request::get("/metrics")).map_err(|error| error.to_string())?;
     let text = String::from_utf8_lossy(&reply.body).into_owned();
     text.lines()
         .find_map(|line| line.strip_prefix("kinfold_read_repairs_total "))
@@ -34,10 +32,7 @@ fn read_repairs(node: &Node) -> Result<u64, String> {
 /// What a node answers for an item.
 fn answer(node: &Node, path: &str, query: &str) -> Result<(u16, Option<String>), String> {
     let request = Request::get(format!("{path}?siblings=true&{query}"));
-    let reply = node
-        .http()
-        .try_send(request)
-        .map_err(|error| format!("{}: {error}", node.name))?;
+    let reply = node.http().try_send(request).map_err(|error| format!("{}: {error}", node.name))?;
     let status = reply.status.as_u16();
     if status != 200 && status != 404 {
         return Err(format!("{}: {path}: {status}", node.name));
@@ -54,21 +49,13 @@ pub fn converge<'p>(cluster: &Cluster, paths: impl IntoIterator<Item = &'p str>)
     assert!(cluster.settle(), "ports stay theirs");
     cluster.wait_no_hints();
     eventually("the nodes converge", || {
-        let before: Vec<u64> = cluster
-            .nodes
-            .iter()
-            .map(read_repairs)
-            .collect::<Result<_, _>>()?;
+        let before: Vec<u64> = cluster.nodes.iter().map(read_repairs).collect::<Result<_, _>>()?;
         for (turn, path) in paths.iter().enumerate() {
             // A read of all copies mends what neither hints nor exchange reach.
             let node = &cluster.nodes[turn % cluster.nodes.len()];
             answer(node, path, "r=all")?;
         }
-        let after: Vec<u64> = cluster
-            .nodes
-            .iter()
-            .map(read_repairs)
-            .collect::<Result<_, _>>()?;
+        let after: Vec<u64> = cluster.nodes.iter().map(read_repairs).collect::<Result<_, _>>()?;
         if before != after {
             return Err(format!("repairs went from {before:?} to {after:?}"));
         }

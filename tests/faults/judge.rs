@@ -152,10 +152,7 @@ impl fmt::Display for Verdict {
             self.acknowledged, self.unknown, self.recovered, self.lost, self.stale, self.never_read
         )?;
         if let (false, Some(half), Some(most)) = (visible.is_empty(), at(50), visible.last()) {
-            write!(
-                f,
-                "; stale ones visible after {half} ms (p50), {most} ms at most"
-            )?;
+            write!(f, "; stale ones visible after {half} ms (p50), {most} ms at most")?;
         }
         Ok(())
     }
@@ -175,11 +172,8 @@ fn judge_sets(history: &History, end: &Final, verdict: &mut Verdict) {
     let nothing = BTreeSet::new();
     for path in history.sets() {
         let there = end.sets.get(path).unwrap_or(&nothing);
-        let reads: Vec<&SetRead> = history
-            .set_reads
-            .iter()
-            .filter(|read| read.path == path)
-            .collect();
+        let reads: Vec<&SetRead> =
+            history.set_reads.iter().filter(|read| read.path == path).collect();
         let mut added = BTreeSet::new();
         for addition in history.additions.iter().filter(|one| one.path == path) {
             let element = &addition.element;
@@ -216,14 +210,10 @@ fn judge_sets(history: &History, end: &Final, verdict: &mut Verdict) {
             added.insert(element.as_str());
         }
         let everything = reads.iter().flat_map(|read| &read.found).chain(there);
-        let phantoms: BTreeSet<&str> = everything
-            .map(String::as_str)
-            .filter(|element| !added.contains(element))
-            .collect();
+        let phantoms: BTreeSet<&str> =
+            everything.map(String::as_str).filter(|element| !added.contains(element)).collect();
         if !phantoms.is_empty() {
-            verdict
-                .wrong
-                .push(format!("{path}: nobody added {phantoms:?}"));
+            verdict.wrong.push(format!("{path}: nobody added {phantoms:?}"));
         }
     }
 }
@@ -232,11 +222,8 @@ fn judge_registers(history: &History, end: &Final, verdict: &mut Verdict) {
     let nothing = BTreeSet::new();
     for path in history.registers() {
         let there = end.registers.get(path).unwrap_or(&nothing);
-        let writes: Vec<&Write> = history
-            .writes
-            .iter()
-            .filter(|write| write.path == path)
-            .collect();
+        let writes: Vec<&Write> =
+            history.writes.iter().filter(|write| write.path == path).collect();
         // From what is there back to everything that it stands for.
         let mut covered: BTreeSet<&str> = there.iter().map(String::as_str).collect();
         loop {
@@ -272,15 +259,11 @@ fn judge_registers(history: &History, end: &Final, verdict: &mut Verdict) {
             }
         }
         let written = |value: &&String| {
-            writes
-                .iter()
-                .any(|write| write.value == **value && write.outcome != Outcome::Failed)
+            writes.iter().any(|write| write.value == **value && write.outcome != Outcome::Failed)
         };
         let phantoms: Vec<&String> = there.iter().filter(|value| !written(value)).collect();
         if !phantoms.is_empty() {
-            verdict
-                .wrong
-                .push(format!("{path}: nobody wrote {phantoms:?}"));
+            verdict.wrong.push(format!("{path}: nobody wrote {phantoms:?}"));
         }
     }
 }
@@ -317,21 +300,11 @@ mod tests {
     }
 
     fn addition(element: &str, outcome: Outcome, ended_ms: u64) -> Addition {
-        Addition {
-            path: "s".to_owned(),
-            element: element.to_owned(),
-            outcome,
-            ended_ms,
-        }
+        Addition { path: "s".to_owned(), element: element.to_owned(), outcome, ended_ms }
     }
 
     fn write(value: &str, saw: &[&str], outcome: Outcome) -> Write {
-        Write {
-            path: "r".to_owned(),
-            value: value.to_owned(),
-            saw: set(saw),
-            outcome,
-        }
+        Write { path: "r".to_owned(), value: value.to_owned(), saw: set(saw), outcome }
     }
 
     #[test]
@@ -363,41 +336,25 @@ mod tests {
         };
         let verdict = judge(&history, &end);
         assert_eq!((verdict.acknowledged, verdict.unknown), (3, 2));
-        assert_eq!(
-            (verdict.lost, verdict.never_read, verdict.recovered),
-            (1, 1, 1)
-        );
+        assert_eq!((verdict.lost, verdict.never_read, verdict.recovered), (1, 1, 1));
         // `lost` was missed by the last read, `late` by the one before.
         assert_eq!(verdict.visible_after_ms, [15, 15]);
         assert_eq!(verdict.wrong.len(), 1, "{:?}", verdict.wrong);
         let end = Final {
-            sets: [(
-                "s".to_owned(),
-                set(&["kept", "late", "lost", "refused", "x"]),
-            )]
-            .into(),
+            sets: [("s".to_owned(), set(&["kept", "late", "lost", "refused", "x"]))].into(),
             ..Final::default()
         };
         let verdict = judge(&history, &end);
-        assert!(
-            verdict.wrong[0].contains(r#"{"refused", "x"}"#),
-            "{:?}",
-            verdict.wrong
-        );
+        assert!(verdict.wrong[0].contains(r#"{"refused", "x"}"#), "{:?}", verdict.wrong);
     }
 
     #[test]
     fn registers_follow_who_saw_what() {
         use Outcome::{Acknowledged, Failed, Unknown};
         let judged = |writes: &[Write], there: &[&str]| {
-            let history = History {
-                writes: writes.to_vec(),
-                ..History::default()
-            };
-            let end = Final {
-                registers: [("r".to_owned(), set(there))].into(),
-                ..Final::default()
-            };
+            let history = History { writes: writes.to_vec(), ..History::default() };
+            let end =
+                Final { registers: [("r".to_owned(), set(there))].into(), ..Final::default() };
             judge(&history, &end).wrong
         };
         let first = write("1", &[], Acknowledged);
@@ -416,10 +373,7 @@ mod tests {
 
     #[test]
     fn counters_have_two_bounds() {
-        let count = |outcome| Count {
-            path: "c".to_owned(),
-            outcome,
-        };
+        let count = |outcome| Count { path: "c".to_owned(), outcome };
         let history = History {
             counts: vec![
                 count(Outcome::Acknowledged),
@@ -430,15 +384,8 @@ mod tests {
             ..History::default()
         };
         for (counted, is_right) in [(1, false), (2, true), (3, true), (4, false)] {
-            let end = Final {
-                counters: [("c".to_owned(), counted)].into(),
-                ..Final::default()
-            };
-            assert_eq!(
-                judge(&history, &end).wrong.is_empty(),
-                is_right,
-                "{counted}"
-            );
+            let end = Final { counters: [("c".to_owned(), counted)].into(), ..Final::default() };
+            assert_eq!(judge(&history, &end).wrong.is_empty(), is_right, "{counted}");
         }
     }
 }

@@ -54,15 +54,10 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
         owners[0] == 1 && !owners[..3].contains(&0)
     };
     let keys = (0..).map(|number| format!("k{number}"));
-    let paths: Vec<String> = keys
-        .filter(is_forwarded)
-        .take(ITEMS)
-        .map(|key| item("latest", key))
-        .collect();
-    let tokens: Vec<String> = paths
-        .iter()
-        .map(|path| cluster.at(2).put(path, "first").is(204).token())
-        .collect();
+    let paths: Vec<String> =
+        keys.filter(is_forwarded).take(ITEMS).map(|key| item("latest", key)).collect();
+    let tokens: Vec<String> =
+        paths.iter().map(|path| cluster.at(2).put(path, "first").is(204).token()).collect();
     network.cut(0, 1);
     thread::scope(|scope| {
         for (path, token) in paths.iter().zip(&tokens) {
@@ -79,10 +74,9 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
     // By now the forwarded requests are older than their timeouts.
     cluster.wait_seen(0, 1, false);
     network.heal();
-    until(
-        "the kernel has delivered or dropped what it had queued",
-        || unacknowledged_bytes(&cluster.nodes[0]) == 0,
-    );
+    until("the kernel has delivered or dropped what it had queued", || {
+        unacknowledged_bytes(&cluster.nodes[0]) == 0
+    });
     assert!(cluster.settle());
     cluster.wait_no_hints();
     for path in &paths {
@@ -128,9 +122,7 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
     node.resume();
     for mut stream in left {
         let mut answer = String::new();
-        stream
-            .read_to_string(&mut answer)
-            .expect("it is answered, and closed");
+        stream.read_to_string(&mut answer).expect("it is answered, and closed");
         assert!(answer.starts_with("HTTP/1.1 503 "), "{answer}");
         assert!(answer.contains("nothing was done"), "{answer}");
     }
@@ -139,8 +131,5 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
         assert_eq!(converged(&cluster, path), "new", "{path}");
     }
     // What comes now is taken.
-    cluster
-        .at(0)
-        .send(Request::put(&paths[0], "newest"))
-        .is(204);
+    cluster.at(0).send(Request::put(&paths[0], "newest")).is(204);
 }

@@ -98,10 +98,7 @@ impl Faults {
             }
             faults.push((fault, (first + turn) % NODES));
         }
-        let names: Vec<String> = faults
-            .iter()
-            .map(|(fault, _)| format!("{fault:?}"))
-            .collect();
+        let names: Vec<String> = faults.iter().map(|(fault, _)| format!("{fault:?}")).collect();
         let names = names.join(" + ");
         for &(fault, node) in &faults {
             *self.counts.entry(fault).or_default() += 1;
@@ -168,10 +165,7 @@ impl Faults {
 /// A number from the environment.
 fn told(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name} is no number: {text:?}")),
-    )
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text:?}")))
 }
 
 /// The median and the greatest.

@@ -22,19 +22,8 @@ use crate::common::{Cluster, Launch, Plan};
 
 /// What has to work for this, tried in namespaces of its own.
 pub const NEEDS: &[&[&str]] = &[
-    &[
-        "ip", "link", "add", "x", "type", "veth", "peer", "name", "y",
-    ],
-    &[
-        "ip",
-        "rule",
-        "add",
-        "from",
-        "10.0.0.1",
-        "to",
-        "10.0.0.2",
-        "blackhole",
-    ],
+    &["ip", "link", "add", "x", "type", "veth", "peer", "name", "y"],
+    &["ip", "rule", "add", "from", "10.0.0.1", "to", "10.0.0.2", "blackhole"],
     &["unshare", "--net", "true"],
     &["nsenter", "--version"],
 ];
@@ -59,10 +48,7 @@ impl Network {
         loopback();
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("a namespace of our own");
         let holders = (0..nodes).map(Network::lay).collect();
-        Network {
-            holders,
-            cut: BTreeSet::new(),
-        }
+        Network { holders, cut: BTreeSet::new() }
     }
 
     fn lay(node: usize) -> Child {
@@ -79,23 +65,12 @@ impl Network {
         std::io::Read::read_exact(out, &mut first).expect("it is in its namespace");
         let pid = holder.id().to_string();
         let (near, far) = (format!("kf{node}"), "eth0");
-        run(
-            "ip",
-            &[
-                "link", "add", &near, "type", "veth", "peer", "name", far, "netns", &pid,
-            ],
-        );
+        run("ip", &["link", "add", &near, "type", "veth", "peer", "name", far, "netns", &pid]);
         let gateway = format!("10.77.{}.1", node + 1);
-        run(
-            "ip",
-            &["addr", "add", &format!("{gateway}/30"), "dev", &near],
-        );
+        run("ip", &["addr", "add", &format!("{gateway}/30"), "dev", &near]);
         run("ip", &["link", "set", &near, "up"]);
         let there = |args: &[&str]| {
-            run(
-                "nsenter",
-                &[&["--net", "--target", &pid, "ip"], args].concat(),
-            );
+            run("nsenter", &[&["--net", "--target", &pid, "ip"], args].concat());
         };
         there(&["link", "set", "lo", "up"]);
         there(&["addr", "add", &format!("{}/30", address(node)), "dev", far]);
@@ -107,22 +82,15 @@ impl Network {
     /// A command that runs another one in a node's namespace.
     pub fn under(&self, node: usize) -> Vec<String> {
         let pid = self.holders[node].id().to_string();
-        ["nsenter", "--net", "--target", &pid]
-            .map(str::to_owned)
-            .into()
+        ["nsenter", "--net", "--target", &pid].map(str::to_owned).into()
     }
 
     /// Nodes on this network that do not run yet.
     pub fn prepare(&self, plan: Plan) -> Cluster {
-        let places = (0..self.holders.len())
-            .map(|node| (address(node), PORT))
-            .collect();
+        let places = (0..self.holders.len()).map(|node| (address(node), PORT)).collect();
         let cluster = Cluster::prepare_at(places, plan);
         for (index, node) in cluster.nodes.iter().enumerate() {
-            node.set_launch(Launch {
-                under: self.under(index),
-                ..Launch::default()
-            });
+            node.set_launch(Launch { under: self.under(index), ..Launch::default() });
         }
         cluster
     }
@@ -157,18 +125,7 @@ impl Network {
     }
 
     fn rule(what: &str, from: usize, to: usize) {
-        run(
-            "ip",
-            &[
-                "rule",
-                what,
-                "from",
-                &address(from),
-                "to",
-                &address(to),
-                "blackhole",
-            ],
-        );
+        run("ip", &["rule", what, "from", &address(from), "to", &address(to), "blackhole"]);
     }
 }
 

@@ -89,10 +89,7 @@ const OTHERS: usize = 20;
 /// hears another.
 #[test]
 fn what_several_nodes_apart_carried_out_counts_once() {
-    if !isolated(
-        "partitions::what_several_nodes_apart_carried_out_counts_once",
-        NEEDS,
-    ) {
+    if !isolated("partitions::what_several_nodes_apart_carried_out_counts_once", NEEDS) {
         return;
     }
     let mut network = Network::new(3);
@@ -114,22 +111,8 @@ fn what_several_nodes_apart_carried_out_counts_once() {
         }
     }
     for node in 0..3 {
-        send(
-            node,
-            &counter,
-            "r=1&timeout_ms=1000",
-            r#"{"add":100}"#,
-            "again",
-        )
-        .is(504);
-        send(
-            node,
-            &cart,
-            "r=1&timeout_ms=1000",
-            r#"{"add":"fig"}"#,
-            "again",
-        )
-        .is(504);
+        send(node, &counter, "r=1&timeout_ms=1000", r#"{"add":100}"#, "again").is(504);
+        send(node, &cart, "r=1&timeout_ms=1000", r#"{"add":"fig"}"#, "again").is(504);
         for other in 0..OTHERS {
             let key = format!("{node} {other}");
             send(node, &counter, "r=1&w=1", r#"{"add":1}"#, &key).is(200);
@@ -145,10 +128,7 @@ fn what_several_nodes_apart_carried_out_counts_once() {
                 (reply.status == 200).then(|| reply.document())
             };
             let shown = (shown(&counter), shown(&cart));
-            let wanted = (
-                json!(100 + 3 * OTHERS),
-                json!({"fig": 1, "nut": 3 * OTHERS}),
-            );
+            let wanted = (json!(100 + 3 * OTHERS), json!({"fig": 1, "nut": 3 * OTHERS}));
             match shown == (Some(wanted.0.clone()), Some(wanted.1.clone())) {
                 true => Ok(()),
                 false => Err(format!("{shown:?} instead of {wanted:?}")),
@@ -171,9 +151,7 @@ fn a_cart_that_was_ordered_does_not_come_back() {
     let add = |node: usize, query: &str, thing: &str| {
         let path = format!("{cart}/operations?{query}");
         let request = Request::post(&path, json!({"add": thing}).to_string());
-        cluster
-            .at(node)
-            .send(with(request, "idempotency-key", thing))
+        cluster.at(node).send(with(request, "idempotency-key", thing))
     };
     add(1, "w=all", "apple").is(200);
 

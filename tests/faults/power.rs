@@ -74,17 +74,11 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
     let disk = cluster.dir().join("disk");
     fs::create_dir_all(&disk).expect("a folder");
     fs::create_dir_all(node.data_dir()).expect("a folder");
-    run(
-        "mount",
-        &["-t", "tmpfs", "-o", DISK_ROOM, "none", &text(&disk)],
-    );
+    run("mount", &["-t", "tmpfs", "-o", DISK_ROOM, "none", &text(&disk)]);
     let image = text(&disk.join("image"));
     run("truncate", &["-s", "200M", &image]);
     let made = "nodiscard,lazy_itable_init=0,lazy_journal_init=0";
-    run(
-        "mkfs.ext4",
-        &["-q", "-F", "-b", "4096", "-J", "size=4", "-E", made, &image],
-    );
+    run("mkfs.ext4", &["-q", "-F", "-b", "4096", "-J", "size=4", "-E", made, &image]);
     let (from, to) = (format!("if={image}"), format!("of={image}"));
     run("dd", &[&from, &to, "bs=4096", FIRM_BLOCKS, "conv=notrunc"]);
     let at = text(&node.data_dir());
@@ -112,9 +106,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
     fs::remove_file(&filler).expect("the disk is well again");
 
     node.start();
-    until("the node serves or has ended", || {
-        node.has_ended() || node.not_ready().is_none()
-    });
+    until("the node serves or has ended", || node.has_ended() || node.not_ready().is_none());
     if !node.is_started() {
         // Linux 7.3 refuses to read what it failed to write, until the disk is mounted anew.
         let said = node.said();

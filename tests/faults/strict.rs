@@ -60,9 +60,7 @@ impl Shared {
     #[track_caller]
     pub fn get_on(&self) {
         let enough = self.known.load(Ordering::Relaxed) + BETWEEN;
-        until("clients get on", || {
-            self.known.load(Ordering::Relaxed) >= enough
-        });
+        until("clients get on", || self.known.load(Ordering::Relaxed) >= enough);
     }
 }
 
@@ -89,17 +87,12 @@ fn told(asked: &Asked, reply: &Reply) -> (Option<Told>, bool) {
     let told = match (asked, reply.status.as_u16()) {
         (Asked::Get, 200) => Told::Item(Some((made(), reply.body.clone()))),
         (_, 404) if reply.text().contains("no_such_table") => {
-            panic!(
-                "a node that is ready does not know the table: {}",
-                reply.text()
-            )
+            panic!("a node that is ready does not know the table: {}", reply.text())
         }
         (Asked::Get, 404) => Told::Item(None),
         (_, 200 | 204) => Told::Verdict(Verdict::Done { version: made() }),
         (_, 404) => Told::Verdict(Verdict::NotFound),
-        (_, 412) => Told::Verdict(Verdict::Unmet {
-            version: version(reply),
-        }),
+        (_, 412) => Told::Verdict(Verdict::Unmet { version: version(reply) }),
         (_, 503) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, 504) => return (None, false),
         // By a clock that has jumped, the request is from long ago.
@@ -152,10 +145,9 @@ impl Client<'_> {
         let path = format!("{}?{TIMEOUT}", item("stock", key));
         let roll = self.dice.next_u64() % 20;
         let (condition, header) = match (roll % 4, self.seen.get(key)) {
-            (0, Some((version, tag))) => (
-                Condition::Is(vec![*version]),
-                Some(("if-match", tag.clone())),
-            ),
+            (0, Some((version, tag))) => {
+                (Condition::Is(vec![*version]), Some(("if-match", tag.clone())))
+            }
             (1, _) => (Condition::Absent, Some(("if-none-match", "*".to_owned()))),
             (2, _) => (Condition::Exists, Some(("if-match", "*".to_owned()))),
             _ => (Condition::None, None),

@@ -68,12 +68,7 @@ impl<'c> Faults<'c> {
         cluster.start_all();
         let table = r#"{"consistency":"strict"}"#;
         cluster.at(0).put("/v1/tables/stock", table).is(201);
-        let faults = Faults {
-            cluster,
-            network,
-            shims,
-            dice: Dice::from_seed(seed),
-        };
+        let faults = Faults { cluster, network, shims, dice: Dice::from_seed(seed) };
         faults.wait_whole();
         faults
     }
@@ -149,9 +144,7 @@ impl<'c> Faults<'c> {
         match fault {
             Fault::Leave => {
                 until("it is asked to leave", || {
-                    let leave = process
-                        .http()
-                        .try_send(Request::post("/v1/cluster/leave", ""));
+                    let leave = process.http().try_send(Request::post("/v1/cluster/leave", ""));
                     leave.is_ok_and(|reply| reply.status == 202)
                 });
             }

@@ -47,32 +47,24 @@ fn a_wiped_node_is_filled_again_without_anyone_reading() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     for key in 0..ITEMS {
         let path = item("raw", format!("k{key}"));
-        cluster
-            .at(key % 3)
-            .put(&format!("{path}?w=all"), "v")
-            .is(204);
+        cluster.at(key % 3).put(&format!("{path}?w=all"), "v").is(204);
     }
     for wiped in 0..3 {
         cluster.nodes[wiped].kill9();
         cluster.nodes[wiped].forget();
         cluster.restart(wiped);
-        eventually(
-            "the wiped node holds every item again",
-            || match items_on_disk(&cluster.nodes[wiped])? {
+        eventually("the wiped node holds every item again", || {
+            match items_on_disk(&cluster.nodes[wiped])? {
                 count if count >= ITEMS as u64 => Ok(()),
                 count => Err(format!("{count} of {ITEMS}")),
-            },
-        );
+            }
+        });
     }
     // Every disk was lost once, one after the other.
     assert!(cluster.settle());
     for key in 0..ITEMS {
         let path = item("raw", format!("k{key}"));
-        let text = cluster
-            .at(key % 3)
-            .get(&format!("{path}?r=all"))
-            .is(200)
-            .text();
+        let text = cluster.at(key % 3).get(&format!("{path}?r=all")).is(200).text();
         assert_eq!(text, "v");
     }
 }

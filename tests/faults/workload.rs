@@ -101,10 +101,7 @@ pub fn work_on(keys: &str, cluster: &Cluster, disturb: impl FnOnce(&Progress)) -
             .collect();
         // Clients end when this does, however it does.
         let stopping = Stop(&stop);
-        disturb(&Progress {
-            acknowledged: &acknowledged,
-            broken: &broken,
-        });
+        disturb(&Progress { acknowledged: &acknowledged, broken: &broken });
         drop(stopping);
         let mut history = History::default();
         for client in clients {
@@ -232,21 +229,13 @@ impl Client<'_> {
 
     fn note_addition(&mut self, path: &str, element: String, outcome: Outcome) {
         let ended_ms = self.now_ms();
-        self.history.additions.push(Addition {
-            path: path.to_owned(),
-            element,
-            outcome,
-            ended_ms,
-        });
+        self.history.additions.push(Addition { path: path.to_owned(), element, outcome, ended_ms });
     }
 
     fn count(&mut self, path: &str) {
         let request = Request::post(format!("{path}/operations?{TIMEOUT}"), r#"{"add":1}"#);
         let (outcome, _) = self.ask("count", request);
-        self.history.counts.push(Count {
-            path: path.to_owned(),
-            outcome,
-        });
+        self.history.counts.push(Count { path: path.to_owned(), outcome });
     }
 
     fn write(&mut self, path: &str, round: usize) {
@@ -263,12 +252,7 @@ impl Client<'_> {
             let token = Some(reply.token());
             self.registers.insert(path.to_owned(), Known { token, saw });
         }
-        self.history.writes.push(Write {
-            path: path.to_owned(),
-            value,
-            saw: known.saw,
-            outcome,
-        });
+        self.history.writes.push(Write { path: path.to_owned(), value, saw: known.saw, outcome });
     }
 
     fn read_set(&mut self, path: &str) {
@@ -289,10 +273,7 @@ impl Client<'_> {
         if let (Outcome::Acknowledged, Some(reply)) = (outcome, reply)
             && reply.status == 200
         {
-            let known = Known {
-                token: Some(reply.token()),
-                saw: register(&reply),
-            };
+            let known = Known { token: Some(reply.token()), saw: register(&reply) };
             self.registers.insert(path.to_owned(), known);
         }
     }

@@ -59,19 +59,14 @@ fn grew(bytes: usize) {
         held.get()
     });
     if let Ok(held) = held
-        && PEAK
-            .try_with(|peak| peak.set(peak.get().max(held)))
-            .is_err()
+        && PEAK.try_with(|peak| peak.set(peak.get().max(held))).is_err()
     {
         std::process::abort();
     }
 }
 
 fn shrank(bytes: usize) {
-    if HELD
-        .try_with(|held| held.set(held.get().wrapping_sub(bytes)))
-        .is_err()
-    {
+    if HELD.try_with(|held| held.set(held.get().wrapping_sub(bytes))).is_err() {
         // As above.
     }
 }
@@ -131,11 +126,7 @@ struct Bender {
 impl Bender {
     fn new(seed: u64, real: Vec<Vec<u8>>) -> Self {
         let (dice, count) = (Dice::from_seed(seed), real.len());
-        Bender {
-            dice,
-            pool: real,
-            real: count,
-        }
+        Bender { dice, pool: real, real: count }
     }
 
     fn below(&mut self, bound: usize) -> usize {
@@ -209,9 +200,7 @@ impl Bender {
 
 fn number(name: &str, otherwise: u64) -> u64 {
     match std::env::var(name) {
-        Ok(text) => text
-            .parse()
-            .unwrap_or_else(|_| panic!("{name} is a number")),
+        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name} is a number")),
         Err(_) => otherwise,
     }
 }
@@ -233,15 +222,9 @@ fn fuzz<T: PartialEq + Debug>(
     decode: impl Fn(&[u8]) -> Option<T>,
     encode: impl Fn(&T) -> Vec<u8>,
 ) {
-    let (cases, seed) = (
-        number("KINFOLD_FUZZ_CASES", 2_000),
-        number("KINFOLD_FUZZ_SEED", 1),
-    );
+    let (cases, seed) = (number("KINFOLD_FUZZ_CASES", 2_000), number("KINFOLD_FUZZ_SEED", 1));
     for bytes in &real {
-        assert!(
-            decode(&seal(bytes)).is_some(),
-            "{target}: a real one is refused"
-        );
+        assert!(decode(&seal(bytes)).is_some(), "{target}: a real one is refused");
     }
     let mut bender = Bender::new(seed, real);
     let (mut decoded, mut worst) = (0u64, 0usize);
@@ -249,21 +232,12 @@ fn fuzz<T: PartialEq + Debug>(
     for case in 0..cases {
         let bytes = bender.bent();
         let sealed = seal(&bytes);
-        let told = || {
-            format!(
-                "{target}, seed {seed}, case {case}: {}",
-                sealed.escape_ascii()
-            )
-        };
+        let told = || format!("{target}, seed {seed}, case {case}: {}", sealed.escape_ascii());
         let run = || measured(|| decode(&sealed));
         let (outcome, peak) =
             catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|_| panic!("it panics: {}", told()));
         let allowed = bound.per_byte * sealed.len() + bound.constant;
-        assert!(
-            peak <= allowed,
-            "{peak} bytes held, {allowed} allowed: {}",
-            told()
-        );
+        assert!(peak <= allowed, "{peak} bytes held, {allowed} allowed: {}", told());
         worst = worst.max(peak.saturating_sub(bound.per_byte * sealed.len()));
         if sealed.len() > 64 {
             most_per_byte = most_per_byte.max(peak / sealed.len());
@@ -288,10 +262,7 @@ fn fuzz<T: PartialEq + Debug>(
 // Real things.
 
 fn dot(node: u64, counter: u64) -> Dot {
-    let actor = Actor {
-        node: NodeId(node),
-        epoch: Epoch(node * 0x0101_0101),
-    };
+    let actor = Actor { node: NodeId(node), epoch: Epoch(node * 0x0101_0101) };
     Dot { actor, counter }
 }
 
@@ -338,11 +309,7 @@ fn rows() -> Vec<Vec<u8>> {
                 now_us: 5,
                 fresh_epoch: Epoch(rows.len() as u64),
             },
-            limits: SiblingLimits {
-                fold_above: None,
-                max_siblings: 100,
-                max_actors: 30,
-            },
+            limits: SiblingLimits { fold_above: None, max_siblings: 100, max_actors: 30 },
         };
         let (row, _) = apply(last, mutation);
         rows.push(row.expect("a write changes the row"));
@@ -357,11 +324,8 @@ fn encoded_row(row: &Row) -> Vec<u8> {
 }
 
 fn persisted() -> Persisted {
-    let candidate = |node| Candidate {
-        node: NodeId(node),
-        weight_milli: 1000,
-        zone: Arc::from("z"),
-    };
+    let candidate =
+        |node| Candidate { node: NodeId(node), weight_milli: 1000, zone: Arc::from("z") };
     let member = |node| Member {
         node: NodeId(node),
         name: Arc::from("name"),
@@ -424,10 +388,7 @@ fn context_tokens() {
     fuzz(
         "context tokens",
         real.collect(),
-        Bound {
-            per_byte: 20,
-            constant: 4 << 10,
-        },
+        Bound { per_byte: 20, constant: 4 << 10 },
         |rest| {
             let sum = crc32c::crc32c_append(crc32c::crc32c(&[1]), rest);
             let mut bytes = vec![1];
@@ -451,12 +412,8 @@ fn the_text_of_context_tokens() {
     let real = contexts().into_iter();
     fuzz(
         "the text of context tokens",
-        real.map(|context| token::of_read(&key, &context).into_bytes())
-            .collect(),
-        Bound {
-            per_byte: 20,
-            constant: 4 << 10,
-        },
+        real.map(|context| token::of_read(&key, &context).into_bytes()).collect(),
+        Bound { per_byte: 20, constant: 4 << 10 },
         <[u8]>::to_vec,
         |text| token::decode(&key, &String::from_utf8_lossy(text)).ok(),
         |context| token::of_read(&key, context).into_bytes(),
@@ -472,10 +429,7 @@ fn frame(message: &Message) -> Vec<u8> {
 #[test]
 fn peer_frames() {
     let messages = [samples::one_of_each(), samples::release_0_3::messages()];
-    let bound = Bound {
-        per_byte: 64,
-        constant: 8 << 10,
-    };
+    let bound = Bound { per_byte: 64, constant: 8 << 10 };
     fuzz_frames("peer frames", &messages.concat(), bound);
 }
 
@@ -506,10 +460,7 @@ fn stored_rows() {
     fuzz(
         "stored rows",
         real.collect(),
-        Bound {
-            per_byte: 40,
-            constant: 4 << 10,
-        },
+        Bound { per_byte: 40, constant: 4 << 10 },
         |rest| {
             let sum = crc32c::crc32c_append(crc32c::crc32c(key.as_bytes()), &[1]);
             let sum = crc32c::crc32c_append(sum, rest);
@@ -529,19 +480,12 @@ fn stored_rows() {
 
 #[test]
 fn percent_encoded_paths() {
-    let real = [
-        "/v1/tables/carts/items/alice/2024%2F01",
-        "%00%ff%2f%25",
-        "plain",
-        "%E2%82%AC/\u{20ac}",
-    ];
+    let real =
+        ["/v1/tables/carts/items/alice/2024%2F01", "%00%ff%2f%25", "plain", "%E2%82%AC/\u{20ac}"];
     fuzz(
         "percent-encoded paths",
         real.iter().map(|text| text.as_bytes().to_vec()).collect(),
-        Bound {
-            per_byte: 20,
-            constant: 4 << 10,
-        },
+        Bound { per_byte: 20, constant: 4 << 10 },
         |bytes| String::from_utf8_lossy(bytes).into_owned().into_bytes(),
         |text| {
             let text = std::str::from_utf8(text).expect("it was made text");
@@ -566,23 +510,14 @@ fn percent_encoded_paths() {
 fn membership_records() {
     fuzz(
         "membership records",
-        vec![
-            record::write_membership(&persisted()),
-            newest_record(&persisted()),
-        ],
-        Bound {
-            per_byte: 80,
-            constant: 16 << 10,
-        },
+        vec![record::write_membership(&persisted()), newest_record(&persisted())],
+        Bound { per_byte: 80, constant: 16 << 10 },
         <[u8]>::to_vec,
         |bytes| Machine::read_record(bytes).ok(),
         |persisted| {
             // Whatever passes for a record, a node starts with it.
             let mut dice = Dice::from_seed(1);
-            let now = Now {
-                wall_us: 1,
-                monotonic_ms: 1,
-            };
+            let now = Now { wall_us: 1, monotonic_ms: 1 };
             let (_, effects) = Machine::new(
                 identity(),
                 Pace::new(200),

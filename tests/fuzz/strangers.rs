@@ -12,16 +12,9 @@ const THEN_US: u64 = 1_700_000_000_000_000;
 
 #[test]
 fn what_strangers_show() {
-    let token = Token {
-        id: KeyId([7; 10]),
-        secret: Secret([9; 32]),
-    };
+    let token = Token { id: KeyId([7; 10]), secret: Secret([9; 32]) };
     let secrets = Secrets::one([1; 32]);
-    let signed = Signed {
-        method: "POST",
-        path: "/v1/access/keys",
-        body: b"{}",
-    };
+    let signed = Signed { method: "POST", path: "/v1/access/keys", body: b"{}" };
     let signature = signed.sign(&secrets, THEN_US, &[3; 16]);
     let real = [
         token.reveal(),
@@ -32,10 +25,7 @@ fn what_strangers_show() {
     fuzz(
         "what strangers show",
         real.map(String::into_bytes).to_vec(),
-        Bound {
-            per_byte: 40,
-            constant: 4 << 10,
-        },
+        Bound { per_byte: 40, constant: 4 << 10 },
         |bytes| String::from_utf8_lossy(bytes).into_owned().into_bytes(),
         |text| {
             let text = std::str::from_utf8(text).expect("it was made text");

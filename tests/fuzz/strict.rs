@@ -22,10 +22,7 @@ use super::{Bound, fuzz, fuzz_frames};
 const PINNED: &str = include_str!("../../src/strict/tests/pins/5.txt");
 
 /// One byte of input can decode to an enum of some hundred bytes, in a vector that has just doubled.
-const MEMORY: Bound = Bound {
-    per_byte: 512,
-    constant: 16 << 10,
-};
+const MEMORY: Bound = Bound { per_byte: 512, constant: 16 << 10 };
 
 /// Returns the pinned texts of the samples with this name.
 fn pinned_texts(name: &str) -> Vec<&'static str> {

@@ -62,12 +62,7 @@ fn copies_of_strict_tables_go_on_without_the_original() {
     let strict = r#"{"consistency":"strict"}"#;
     cluster.at(0).put("/v1/tables/locks", strict).is(201);
     let path = |key: usize| format!("{}?timeout_ms=20000", item("locks", format!("k{key}")));
-    let put = |key: usize| {
-        cluster
-            .at(key % 3)
-            .put(&path(key), format!("v{key}"))
-            .is(204)
-    };
+    let put = |key: usize| cluster.at(key % 3).put(&path(key), format!("v{key}")).is(204);
     let versions: Vec<u64> = (0..20).map(|key| version(&put(key))).collect();
     // One disk, and all of them.
     let copies = [1, 3].map(|count| Cluster::prepare(count, Plan::default()));
@@ -95,10 +90,7 @@ fn copies_of_strict_tables_go_on_without_the_original() {
             assert!(version(&read) > *before);
             twins.at(0).put(&path(key), "theirs").is(204);
         }
-        logs(
-            &twins.nodes[0],
-            "strict tables go on with what this node has",
-        );
+        logs(&twins.nodes[0], "strict tables go on with what this node has");
     }
     for (key, made) in versions.iter().enumerate() {
         let read = cluster.at(0).get(&path(key)).is(200);

@@ -10,10 +10,7 @@ const TABLES: &str = "[tables.raw]\n";
 #[test]
 fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
-    cluster
-        .at(0)
-        .put(&format!("{}?w=3", item("raw", "old")), "v")
-        .is(204);
+    cluster.at(0).put(&format!("{}?w=3", item("raw", "old")), "v").is(204);
     cluster.at(0).put("/v1/tables/gone", "{}").is(201);
     cluster.at(0).delete("/v1/tables/gone?confirm=gone").is(204);
     for node in &cluster.nodes {
@@ -29,10 +26,7 @@ fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
         first.http().put(&path, r#"{"n":1}"#).is(201);
         first.http().put(&item(table, "k"), "taken").is(204);
     }
-    first
-        .http()
-        .put(&format!("{}?w=1", item("raw", "new")), "taken")
-        .is(204);
+    first.http().put(&format!("{}?w=1", item("raw", "new")), "taken").is(204);
     cluster.nodes[1].start();
     cluster.nodes[2].start();
     logs(first, "it joins that one");
@@ -47,17 +41,12 @@ fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
         assert_eq!(node.members(), ["a", "b", "c"]);
     }
     // What the others have deleted stays so.
-    first
-        .http()
-        .get(&item("gone", "k"))
-        .refused(404, "no_such_table");
+    first.http().get(&item("gone", "k")).refused(404, "no_such_table");
     logs(first, "values stay where they are");
     let mut entries = fs::read_dir(first.data_dir()).expect("a data directory");
     assert!(entries.any(|entry| {
         let name = entry.expect("an entry").file_name();
-        name.to_str()
-            .expect("a name")
-            .starts_with("done-left-cluster-")
+        name.to_str().expect("a name").starts_with("done-left-cluster-")
     }));
 }
 

@@ -29,10 +29,7 @@ fn a_newcomer_with_a_taken_name_waits_and_says_why() {
 #[test]
 fn copies_of_a_running_cluster_change_nothing_in_it() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
-    cluster
-        .at(0)
-        .put(&format!("{}?w=3", item("raw", "k")), "v")
-        .is(204);
+    cluster.at(0).put(&format!("{}?w=3", item("raw", "k")), "v").is(204);
     let copies = Cluster::prepare(3, Plan::with(TABLES));
     for (node, twin) in cluster.nodes.iter().zip(&copies.nodes) {
         node.stop();
@@ -85,11 +82,8 @@ fn when_two_lives_meet_the_moved_one_stays_out() {
 #[test]
 fn seeds_may_be_names_and_a_node_knows_itself() {
     let cluster = Cluster::prepare(2, Plan::with(TABLES));
-    let seeds: Vec<String> = cluster
-        .nodes
-        .iter()
-        .map(|node| format!("localhost:{}", node.port))
-        .collect();
+    let seeds: Vec<String> =
+        cluster.nodes.iter().map(|node| format!("localhost:{}", node.port)).collect();
     for node in &cluster.nodes {
         node.configure(&seeds, TABLES);
         node.start();

@@ -17,13 +17,9 @@ fn write(cluster: &Cluster, prefix: &str) {
 fn let_live(cluster: &Cluster) {
     let rounds = || {
         let text = cluster.at(2).get("/metrics").is(200).text();
-        let line = text
-            .lines()
-            .find(|line| line.starts_with("kinfold_exchange_roots_total"));
+        let line = text.lines().find(|line| line.starts_with("kinfold_exchange_roots_total"));
         let count = line.and_then(|line| line.split_whitespace().last());
-        count
-            .and_then(|count| count.parse::<f64>().ok())
-            .expect("a figure")
+        count.and_then(|count| count.parse::<f64>().ok()).expect("a figure")
     };
     let before = rounds();
     // Some 256 comparisons a second, and ten heartbeats; on a busy machine fewer of those.
@@ -66,18 +62,13 @@ fn outlive(cluster: &Cluster) -> std::path::PathBuf {
     node.start();
     assert!(cluster.settle());
     for key in 0..10 {
-        cluster
-            .at(0)
-            .delete(&item("raw", format!("old{key}")))
-            .is(204);
+        cluster.at(0).delete(&item("raw", format!("old{key}"))).is(204);
     }
     until("the deletions are forgotten", || {
         let reaped = |index: usize| {
             let text = cluster.at(index).get("/metrics").is(200).text();
             let line = "kinfold_tombstones_reaped_total ";
-            let count = text
-                .lines()
-                .find_map(|text| text.strip_prefix(line)?.parse::<f64>().ok());
+            let count = text.lines().find_map(|text| text.strip_prefix(line)?.parse::<f64>().ok());
             count.unwrap_or(0.0)
         };
         (0..3).all(|index| reaped(index) >= 10.0)
@@ -103,12 +94,10 @@ fn a_copy_older_than_forgotten_deletions_brings_none_of_it_back() {
     });
     for key in 0..10 {
         let path = format!("{}?r=3", item("raw", format!("old{key}")));
-        eventually("all three answer", || {
-            match cluster.at(key % 3).get(&path).status.as_u16() {
-                404 => Ok(()),
-                503 => Err("not yet".to_owned()),
-                status => panic!("old{key} is back: {status}"),
-            }
+        eventually("all three answer", || match cluster.at(key % 3).get(&path).status.as_u16() {
+            404 => Ok(()),
+            503 => Err("not yet".to_owned()),
+            status => panic!("old{key} is back: {status}"),
         });
     }
     let mut entries = fs::read_dir(node.data_dir()).expect("a data directory");
@@ -130,10 +119,7 @@ fn where_there_is_one_copy_an_operator_decides() {
     node.start();
     says(node, "restore a newer copy");
     node.stop();
-    assert!(
-        before == super::contents(&node.data_dir()),
-        "something changed"
-    );
+    assert!(before == super::contents(&node.data_dir()), "something changed");
 }
 
 #[test]

@@ -17,9 +17,8 @@ fn keyed(request: Request, key: &str) -> Request {
 fn at_all_at_once(cluster: &Cluster, request: impl Fn() -> Request + Sync) -> Vec<Reply> {
     thread::scope(|scope| {
         let attempts = cluster.nodes.iter();
-        let attempts: Vec<_> = attempts
-            .map(|node| scope.spawn(|| node.http().send(request())))
-            .collect();
+        let attempts: Vec<_> =
+            attempts.map(|node| scope.spawn(|| node.http().send(request()))).collect();
         let replies = attempts.into_iter().map(|attempt| attempt.join());
         replies.map(|reply| reply.expect("an answer")).collect()
     })
@@ -39,11 +38,7 @@ fn a_put_through_all_nodes_at_once_is_one_write_and_goes_with_its_delete() {
         }
         // Any of the answers is as good as another.
         let token = replies[race % replies.len()].token();
-        let delete = || {
-            keyed(Request::delete(&path), "second")
-                .context(&token)
-                .expect("a token")
-        };
+        let delete = || keyed(Request::delete(&path), "second").context(&token).expect("a token");
         for reply in at_all_at_once(&cluster, delete) {
             assert_eq!(reply.status, 204, "{}", reply.text());
         }
@@ -64,10 +59,7 @@ fn an_operation_through_all_nodes_at_once_counts_once() {
         for reply in at_all_at_once(&cluster, add) {
             assert_eq!(reply.is(200).document(), json!(race));
         }
-        assert_eq!(
-            cluster.at(race % 3).get(&path).is(200).document(),
-            json!(race)
-        );
+        assert_eq!(cluster.at(race % 3).get(&path).is(200).document(), json!(race));
     }
 }
 
@@ -82,18 +74,12 @@ fn a_write_that_was_replaced_stays_so_and_a_key_is_for_one_request() {
     assert_eq!(cluster.at(0).get(&path).is(200).text(), "bread");
 
     let other = keyed(Request::put(&path, "honey"), "k-1");
-    let why = cluster
-        .at(1)
-        .send(other)
-        .refused(422, "idempotency_key_reused");
+    let why = cluster.at(1).send(other).refused(422, "idempotency_key_reused");
     assert!(why.contains("new key"), "{why}");
     assert_eq!(cluster.at(0).get(&path).is(200).text(), "bread");
     // Keys of one item say nothing about another.
     let elsewhere = item("raw", "again-elsewhere");
-    cluster
-        .at(0)
-        .send(keyed(Request::put(&elsewhere, "honey"), "k-1"))
-        .is(204);
+    cluster.at(0).send(keyed(Request::put(&elsewhere, "honey"), "k-1")).is(204);
 }
 
 /// How many writes come to an item between two attempts of one: more than its context has room for.
@@ -144,11 +130,7 @@ fn send_and_go_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Vec<Sent> {
                 token = send_until_known(at(turn), next).is(204).token();
             }
             let value = format!("new {}", SINCE - 1);
-            Sent {
-                path,
-                request,
-                value,
-            }
+            Sent { path, request, value }
         })
         .collect();
     let path = item("counters", format!("{name}-add"));
@@ -158,11 +140,7 @@ fn send_and_go_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Vec<Sent> {
     for turn in 0..SINCE {
         send_until_known(at(turn), || add(&format!("k{turn}"))).is(200);
     }
-    all.push(Sent {
-        path,
-        request: Box::new(move || add("lost")),
-        value: (SINCE + 1).to_string(),
-    });
+    all.push(Sent { path, request: Box::new(move || add("lost")), value: (SINCE + 1).to_string() });
     all
 }
 
@@ -203,9 +181,7 @@ fn a_node_that_was_away_learns_of_older_writes_from_the_others() {
         let sent = send_and_go_on(&cluster, &format!("away-{away}"), &others);
         cluster.nodes[away].start();
         assert!(cluster.settle(), "ports stay theirs");
-        others
-            .iter()
-            .for_each(|index| cluster.nodes[*index].wait_ready());
+        others.iter().for_each(|index| cluster.nodes[*index].wait_ready());
         cluster.wait_no_hints();
         sent.iter().for_each(|sent| sent.again(&cluster, away));
     }

@@ -14,15 +14,10 @@ fn set(cluster: &Cluster, definition: &str) -> Reply {
 /// A config file's setting that 0.1 does not know holds once all nodes are seen.
 fn wait_checked(cluster: &Cluster, is: bool) {
     for node in &cluster.nodes {
-        eventually(
-            &format!("node {} has check_values = {is}", node.name),
-            || {
-                let table = node.http().get(TABLE).is(200).document();
-                (table["check_values"] == is)
-                    .then_some(())
-                    .ok_or_else(|| table.to_string())
-            },
-        );
+        eventually(&format!("node {} has check_values = {is}", node.name), || {
+            let table = node.http().get(TABLE).is(200).document();
+            (table["check_values"] == is).then_some(()).ok_or_else(|| table.to_string())
+        });
     }
 }
 
@@ -37,10 +32,7 @@ fn a_value_that_the_reconciler_refuses_is_refused_at_the_put() {
         let words = reply.header("kinfold-reconcile-error").map(str::to_owned);
         let why = reply.refused(422, "value_refused");
         let words = words.expect("the module's words");
-        assert!(
-            why.contains("nothing was written") && why.contains(&words),
-            "{why}"
-        );
+        assert!(why.contains("nothing was written") && why.contains(&words), "{why}");
         cluster.at(0).get(&path).refused(404, "not_found");
     }
     cluster.at(0).put(&path, r#"{"apple":1}"#).is(204);

@@ -35,27 +35,17 @@ fn a_context_makes_the_difference_between_superseding_and_standing_beside() {
     let cluster = cluster();
     let path = item("raw", "contexts");
     let first = cluster.at(0).put(&path, "first").is(204).token();
-    let second = cluster
-        .at(1)
-        .put_with(&path, "second", &first)
-        .is(204)
-        .token();
+    let second = cluster.at(1).put_with(&path, "second", &first).is(204).token();
     assert_eq!(cluster.at(2).get(&path).is(200).text(), "second");
 
     // Blind: it supersedes nothing. So does one whose writer saw less.
     cluster.at(2).put(&path, "blind").is(204);
     cluster.at(0).put_with(&path, "late", &first).is(204);
-    assert_eq!(
-        values(&cluster.at(1).siblings(&path)),
-        [&b"blind"[..], b"late", b"second"]
-    );
+    assert_eq!(values(&cluster.at(1).siblings(&path)), [&b"blind"[..], b"late", b"second"]);
 
     // The token of a write covers that write and what its client had seen.
     cluster.at(1).put_with(&path, "third", &second).is(204);
-    assert_eq!(
-        values(&cluster.at(2).siblings(&path)),
-        [&b"blind"[..], b"late", b"third"]
-    );
+    assert_eq!(values(&cluster.at(2).siblings(&path)), [&b"blind"[..], b"late", b"third"]);
 
     // The token of a read covers everything that was read.
     let all = cluster.at(0).get(&path).is(300).token();

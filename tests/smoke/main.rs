@@ -27,9 +27,7 @@ const LONG_TIMEOUT: &str = "timeout_ms=60000";
 fn kinfold(cluster: &Cluster, arguments: &[&str]) -> String {
     common::use_batch_scheduling();
     let mut command = Command::new(KINFOLD);
-    command
-        .env_clear()
-        .env("KINFOLD_ENDPOINT", cluster.seeds().join(","));
+    command.env_clear().env("KINFOLD_ENDPOINT", cluster.seeds().join(","));
     let output = command.args(arguments).output().expect("the program runs");
     assert!(output.status.success(), "{arguments:?}: {output:?}");
     String::from_utf8(output.stdout).expect("UTF-8")
@@ -61,37 +59,23 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
     let ready = lines.next().expect("a line").expect("UTF-8");
     let ready: Value = serde_json::from_str(&ready).expect("JSON");
     let client = |node: &Value| Http::at(&[node["endpoint"].as_str().expect("a URL").to_owned()]);
-    let nodes: Vec<Http> = ready["nodes"]
-        .as_array()
-        .expect("nodes")
-        .iter()
-        .map(client)
-        .collect();
+    let nodes: Vec<Http> = ready["nodes"].as_array().expect("nodes").iter().map(client).collect();
     assert_eq!(nodes.len(), 3);
     let data_dir = Path::new(ready["data_dir"].as_str().expect("a path"));
     assert!(data_dir.starts_with(dir.path()) && data_dir.exists());
 
     // The examples of the README and the tour.
     nodes[0].put(&item("profiles", "alice"), "{}").is(204);
-    assert_eq!(
-        nodes[1].get(&item("profiles", "alice")).is(200).text(),
-        "{}"
-    );
+    assert_eq!(nodes[1].get(&item("profiles", "alice")).is(200).text(), "{}");
     let basket = item("baskets", "bob");
     nodes[0].put(&basket, r#"{"apple":1}"#).is(204);
     nodes[1].put(&basket, r#"{"pear":2}"#).is(204);
     for node in &nodes {
-        assert_eq!(
-            node.get(&basket).is(200).document(),
-            json!({"apple": 1, "pear": 2})
-        );
+        assert_eq!(node.get(&basket).is(200).document(), json!({"apple": 1, "pear": 2}));
     }
     let cart = nodes[2].operate(&item("carts", "alice"), json!({"add": "apple"}));
     assert_eq!(cart, json!({"apple": 1}));
-    assert_eq!(
-        nodes[0].operate(&item("counters", "c"), json!({"add": 2})),
-        2
-    );
+    assert_eq!(nodes[0].operate(&item("counters", "c"), json!({"add": 2})), 2);
     nodes[0].put(&item("raw", "note"), "left").is(204);
     nodes[1].put(&item("raw", "note"), "right").is(204);
     nodes[2].get(&item("raw", "note")).is(300);
@@ -106,25 +90,17 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
 #[test]
 fn an_uploaded_module_merges_siblings_on_every_node() {
     let cluster = Cluster::start(3, Plan::default());
-    let module = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/reconcilers/prebuilt/test/c-bitmap.wasm"
-    );
+    let module = concat!(env!("CARGO_MANIFEST_DIR"), "/reconcilers/prebuilt/test/c-bitmap.wasm");
     let module = std::fs::read(module).expect("a prebuilt module");
     let upload = format!("/v1/reconcilers/bitmap?{LONG_TIMEOUT}");
     cluster.at(0).put(&upload, module).is(201);
-    kinfold(
-        &cluster,
-        &["table", "set", "flags", "--reconciler", "bitmap"],
-    );
+    kinfold(&cluster, &["table", "set", "flags", "--reconciler", "bitmap"]);
     let path = item("flags", "k");
     for bits in [0b001, 0b100] {
         cluster.at(0).put(&path, vec![bits]).is(204);
     }
     for node in &cluster.nodes {
-        until("the node merges with the module", || {
-            node.http().get(&path).body == [0b101][..]
-        });
+        until("the node merges with the module", || node.http().get(&path).body == [0b101][..]);
     }
 }
 
@@ -134,10 +110,7 @@ fn quorums_of_the_config_file_decide_which_writes_survive_a_node_failure() {
     cluster.nodes[2].kill9();
     cluster.wait_seen(0, 2, false);
     let rejected = cluster.at(0).put(&item("all", "k"), "v");
-    assert!(
-        matches!(rejected.status.as_u16(), 503 | 504),
-        "{rejected:?}"
-    );
+    assert!(matches!(rejected.status.as_u16(), 503 | 504), "{rejected:?}");
     cluster.at(0).put(&item("majority", "k"), "v").is(204);
 
     // After hinted handoff, the restarted node serves the write alone.
@@ -159,9 +132,7 @@ fn acknowledged_writes_survive_killing_all_nodes() {
     cluster.nodes.iter().for_each(Node::kill9);
     cluster.start_all();
     for table in ["notes", "locks"] {
-        let read = cluster
-            .at(1)
-            .get(&format!("{}?{LONG_TIMEOUT}", item(table, "k")));
+        let read = cluster.at(1).get(&format!("{}?{LONG_TIMEOUT}", item(table, "k")));
         assert_eq!(read.is(200).text(), table);
     }
 }
@@ -173,9 +144,7 @@ fn a_conditional_write_has_one_winner_after_leaders_fail() {
     let cluster = cluster_with_strict_table();
     let create = |node: usize, key: usize| {
         let path = format!("{}?{LONG_TIMEOUT}", item("locks", key.to_string()));
-        cluster
-            .at(node)
-            .send(with(Request::put(path, "mine"), "if-none-match", "*"))
+        cluster.at(node).send(with(Request::put(path, "mine"), "if-none-match", "*"))
     };
     for key in 0..KEYS {
         create(0, key).is(204);
@@ -196,9 +165,6 @@ fn a_backup_restores_a_deleted_item() {
     kinfold(&cluster, &["backup", file]);
     kinfold(&cluster, &["delete", "notes", "k"]);
     cluster.at(0).get(&item("notes", "k")).is(404);
-    kinfold(
-        &cluster,
-        &["restore", file, "--table", "notes", "--as", "restored"],
-    );
+    kinfold(&cluster, &["restore", file, "--table", "notes", "--as", "restored"]);
     assert_eq!(kinfold(&cluster, &["get", "restored", "k"]), "kept");
 }

@@ -22,20 +22,14 @@ struct Kept {
     addresses: [&'static str; 3],
 }
 
-const FIRST: Kept = Kept {
-    release: "0.1",
-    addresses: ["127.0.0.1:18801", "127.0.0.1:18802", "127.0.0.1:18803"],
-};
+const FIRST: Kept =
+    Kept { release: "0.1", addresses: ["127.0.0.1:18801", "127.0.0.1:18802", "127.0.0.1:18803"] };
 
-const SECOND: Kept = Kept {
-    release: "0.2",
-    addresses: ["127.0.0.1:18805", "127.0.0.1:18806", "127.0.0.1:18807"],
-};
+const SECOND: Kept =
+    Kept { release: "0.2", addresses: ["127.0.0.1:18805", "127.0.0.1:18806", "127.0.0.1:18807"] };
 
-const THIRD: Kept = Kept {
-    release: "0.3",
-    addresses: ["127.0.0.1:18809", "127.0.0.1:18810", "127.0.0.1:18811"],
-};
+const THIRD: Kept =
+    Kept { release: "0.3", addresses: ["127.0.0.1:18809", "127.0.0.1:18810", "127.0.0.1:18811"] };
 
 /// The module that somebody had uploaded.
 const UPLOADED: &str = "maxbytes";
@@ -60,11 +54,8 @@ fn moved_in(kept: &Kept) -> (Cluster, Value) {
     let cluster = Cluster::prepare(3, Plan::default());
     let folder = cluster.dir().join("released");
     fs::create_dir(&folder).expect("a folder");
-    let packed = format!(
-        "{}/tests/released/{}/cluster.tar.gz",
-        env!("CARGO_MANIFEST_DIR"),
-        kept.release
-    );
+    let packed =
+        format!("{}/tests/released/{}/cluster.tar.gz", env!("CARGO_MANIFEST_DIR"), kept.release);
     let unpacked = Command::new("tar")
         .args(["-xzf", &packed, "-C"])
         .arg(&folder)
@@ -75,14 +66,8 @@ fn moved_in(kept: &Kept) -> (Cluster, Value) {
     for node in &cluster.nodes {
         let read = |name: String| fs::read_to_string(folder.join(name)).expect("a config file");
         let mut config = read(format!("{}.toml", node.name))
-            .replace(
-                &format!("\"data/{}\"", node.name),
-                &format!("{:?}", node.data_dir()),
-            )
-            .replace(
-                "\"kinfold.secret\"",
-                &format!("{:?}", folder.join("kinfold.secret")),
-            )
+            .replace(&format!("\"data/{}\"", node.name), &format!("{:?}", node.data_dir()))
+            .replace("\"kinfold.secret\"", &format!("{:?}", folder.join("kinfold.secret")))
             // Its deletions are to be there however late this runs.
             .replace("[cluster]", "[cluster]\nreap_after = \"100years\"");
         for (old, new) in kept.addresses.iter().zip(cluster.seeds()) {
@@ -360,10 +345,7 @@ fn data_of_0_2_opens_completely() {
 fn reads_match(cluster: &Cluster, expected: &Value) {
     for read in expected["reads"].as_array().expect("reads") {
         let [method, path, body, headers] = [0, 1, 2, 3].map(|index| &read["request"][index]);
-        let method = method
-            .as_str()
-            .and_then(|it| it.parse().ok())
-            .expect("a method");
+        let method = method.as_str().and_then(|it| it.parse().ok()).expect("a method");
         let mut request = Request::new(method, path.as_str().expect("a path"))
             .body(body.as_str().unwrap_or_default().to_owned());
         for (name, value) in headers.as_object().expect("headers") {
@@ -375,11 +357,7 @@ fn reads_match(cluster: &Cluster, expected: &Value) {
             // Groups elect their leaders after the start.
             let reply = eventually("the read is served", || {
                 let reply = node.http().send(request.clone());
-                if reply.status.is_server_error() {
-                    Err(reply.text())
-                } else {
-                    Ok(reply)
-                }
+                if reply.status.is_server_error() { Err(reply.text()) } else { Ok(reply) }
             });
             assert_eq!(reply.status.as_u16(), recorded["status"], "{path}");
             for (name, value) in recorded["headers"].as_object().expect("headers") {
@@ -426,19 +404,12 @@ fn cursors_continue(cluster: &Cluster, expected: &Value) {
 fn strict_writes_continue(cluster: &Cluster, expected: &Value) {
     let path = "/v1/tables/names/items/n1";
     let mut reads = expected["reads"].as_array().expect("reads").iter();
-    let read = reads
-        .find(|read| read["request"][1] == path)
-        .expect("it was recorded");
+    let read = reads.find(|read| read["request"][1] == path).expect("it was recorded");
     let etag = read["answer"]["headers"]["etag"].as_str().expect("an ETag");
     let update = || with(Request::put(path, "renamed"), "if-match", etag);
     cluster.at(0).send(update()).is(204);
-    cluster
-        .at(1)
-        .send(update())
-        .refused(412, "precondition_failed");
-    let stock = cluster
-        .at(2)
-        .operate("/v1/tables/stock/items/lamp", json!({"add": -6}));
+    cluster.at(1).send(update()).refused(412, "precondition_failed");
+    let stock = cluster.at(2).operate("/v1/tables/stock/items/lamp", json!({"add": -6}));
     assert_eq!(stock, 70);
 }
 
@@ -469,10 +440,7 @@ fn data_of_0_3_opens_completely() {
 fn backup_restores(cluster: &Cluster) {
     let file = cluster.dir().join("released/all.backup");
     let file = file.to_str().expect("a UTF-8 path");
-    crate::kinfold(
-        cluster,
-        &["restore", file, "--table", "names", "--as", "restored"],
-    );
+    crate::kinfold(cluster, &["restore", file, "--table", "names", "--as", "restored"]);
     let restored = cluster.at(0).get("/v1/tables/restored/items/n1").is(200);
     assert_eq!(restored.text(), "user 1");
 }

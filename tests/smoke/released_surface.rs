@@ -23,12 +23,8 @@ const MEANT: &[(&str, &str)] = &[];
 
 /// What the program says to `--help` after these words.
 fn help(words: &[&str]) -> String {
-    let output = Command::new(KINFOLD)
-        .env_clear()
-        .args(words)
-        .arg("--help")
-        .output()
-        .expect("it runs");
+    let output =
+        Command::new(KINFOLD).env_clear().args(words).arg("--help").output().expect("it runs");
     assert!(output.status.success(), "{words:?} --help: {output:?}");
     String::from_utf8(output.stdout).expect("text")
 }
@@ -41,9 +37,7 @@ fn flags(help: &str) -> BTreeSet<&str> {
     let named = options.filter_map(|line| line.split([' ', ',']).find(|word| is_flag(word)));
     let aliases = help.split("[alias").skip(1);
     let aliases = aliases.filter_map(|text| text.split(']').next());
-    let aliases = aliases
-        .flat_map(|text| text.split([' ', ',']))
-        .filter(|word| is_flag(word));
+    let aliases = aliases.flat_map(|text| text.split([' ', ','])).filter(|word| is_flag(word));
     named.chain(aliases).collect()
 }
 
@@ -124,8 +118,7 @@ fn metrics(http: &Http) -> Value {
 fn offers(surface: &Value) -> BTreeSet<String> {
     let texts = |list: &Value| -> Vec<String> {
         let list = list.as_array().expect("a list").iter();
-        list.map(|text| text.as_str().expect("text").to_owned())
-            .collect()
+        list.map(|text| text.as_str().expect("text").to_owned()).collect()
     };
     let mut offers = BTreeSet::new();
     for (command, flags) in surface["commands"].as_object().expect("commands") {
@@ -194,8 +187,5 @@ fn what_earlier_releases_offered_is_offered() {
     let breaks: Vec<_> = gone.difference(&meant).collect();
     assert!(breaks.is_empty(), "earlier releases had these: {breaks:#?}");
     let there: Vec<_> = meant.difference(&gone).collect();
-    assert!(
-        there.is_empty(),
-        "MEANT says that these are gone: {there:#?}"
-    );
+    assert!(there.is_empty(), "MEANT says that these are gone: {there:#?}");
 }

@@ -59,12 +59,7 @@ fn picture(node: &Http) -> Option<i64> {
     }
     let seen = seen.document();
     let answers = seen["answers"].as_array().expect("answers");
-    Some(
-        answers
-            .iter()
-            .map(|it| it["value"].as_i64().expect("a number"))
-            .sum(),
-    )
+    Some(answers.iter().map(|it| it["value"].as_i64().expect("a number")).sum())
 }
 
 #[test]
@@ -76,11 +71,8 @@ fn money_moves_while_nodes_die_and_always_adds_up() {
         cluster.at(0).send(json).is(204);
     }
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
-    let (is_over, moves, pictures) = (
-        AtomicBool::new(false),
-        AtomicUsize::new(0),
-        AtomicUsize::new(0),
-    );
+    let (is_over, moves, pictures) =
+        (AtomicBool::new(false), AtomicUsize::new(0), AtomicUsize::new(0));
     let done: Vec<String> = thread::scope(|scope| {
         let (is_over, moves, pictures) = (&is_over, &moves, &pictures);
         let tellers: Vec<_> = (0..TELLERS)
@@ -133,18 +125,11 @@ fn money_moves_while_nodes_die_and_always_adds_up() {
         }
         drop(closing);
         viewer.join().expect("every picture adds up");
-        let done = tellers
-            .into_iter()
-            .map(|teller| teller.join().expect("it works"));
+        let done = tellers.into_iter().map(|teller| teller.join().expect("it works"));
         done.flatten().collect()
     });
-    until("the last picture", || {
-        picture(cluster.at(1)) == Some(EACH * ACCOUNTS as i64)
-    });
+    until("the last picture", || picture(cluster.at(1)) == Some(EACH * ACCOUNTS as i64));
     for name in done {
-        cluster
-            .at(2)
-            .get(&item("locks", format!("move-{name}")))
-            .is(200);
+        cluster.at(2).get(&item("locks", format!("move-{name}"))).is(200);
     }
 }

@@ -15,24 +15,14 @@ const KEYS: u64 = 40;
 fn kinfold(cluster: &Cluster, arguments: &[&str]) -> Output {
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
     let mut command = Command::new(KINFOLD);
-    command
-        .args(arguments)
-        .env("KINFOLD_ENDPOINT", endpoints.join(","));
+    command.args(arguments).env("KINFOLD_ENDPOINT", endpoints.join(","));
     command.output().expect("it runs")
 }
 
 /// Copies a table, and returns the answer of a run that ends with this code.
 #[track_caller]
 fn copy(cluster: &Cluster, code: i32, from: &str, to: &str, more: &[&str]) -> (Value, String) {
-    let arguments = [
-        "table",
-        "copy",
-        from,
-        to,
-        "--consistency",
-        "strict",
-        "--json",
-    ];
+    let arguments = ["table", "copy", from, to, "--consistency", "strict", "--json"];
     let output = kinfold(cluster, &[&arguments[..], more].concat());
     assert_eq!(output.status.code(), Some(code), "{output:?}");
     let answer = serde_json::from_slice(&output.stdout).unwrap_or_default();
@@ -92,16 +82,11 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
         });
         let go_on = || {
             let before = written.load(Ordering::Relaxed);
-            until("clients write", || {
-                written.load(Ordering::Relaxed) > before + 100
-            });
+            until("clients write", || written.load(Ordering::Relaxed) > before + 100);
         };
         go_on();
         copy(cluster, 0, "notes", "firm", &[]);
-        cluster
-            .at(0)
-            .get(&item("firm", "0-1"))
-            .refused(503, "not_ready");
+        cluster.at(0).get(&item("firm", "0-1")).refused(503, "not_ready");
         cluster.nodes[2].kill9();
         cluster.wait_seen(0, 2, false);
         cluster.wait_seen(1, 2, false);
@@ -115,15 +100,7 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
         cluster.wait_seen(1, 2, true);
         for (from, to) in [("notes", "firm"), ("hits", "sums")] {
             eventually("the table has moved", || {
-                let arguments = [
-                    "table",
-                    "copy",
-                    from,
-                    to,
-                    "--consistency",
-                    "strict",
-                    "--switch",
-                ];
+                let arguments = ["table", "copy", from, to, "--consistency", "strict", "--switch"];
                 let output = kinfold(cluster, &arguments);
                 match output.status.code() {
                     Some(0) => Ok(()),
@@ -147,10 +124,7 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
             404 => 0,
             _ => reply.is(200).text().parse::<u64>().expect("a number"),
         };
-        assert!(
-            (*least..=*most).contains(&number),
-            "{key}: {number}, and {least} to {most}"
-        );
+        assert!((*least..=*most).contains(&number), "{key}: {number}, and {least} to {most}");
     }
     let sum = cluster.at(2).get(&item("sums", "all")).is(200).text();
     let sum: u64 = sum.parse().expect("a number");
@@ -188,17 +162,10 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     // What two wrote at the same moment has to be settled first.
     let (answer, said) = copy(&cluster, 4, "papers", "files", &["--switch"]);
     let conflict = &answer["conflicts"][0];
-    assert!(
-        conflict["name"]
-            .as_str()
-            .expect("a name")
-            .ends_with("/both"),
-        "{answer}"
-    );
+    assert!(conflict["name"].as_str().expect("a name").ends_with("/both"), "{answer}");
     assert!(said.contains("settle them in papers"), "{said}");
     let seen = node.get(&path("papers", b"both")).is(300).token();
-    node.put_with(&path("papers", b"both"), "three", &seen)
-        .is(204);
+    node.put_with(&path("papers", b"both"), "three", &seen).is(204);
     node.delete(&path("papers", b"gone")).is(204);
     let (answer, _) = copy(&cluster, 0, "papers", "files", &["--switch"]);
     assert_eq!(
@@ -208,10 +175,7 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     );
     let read = |sort: &[u8]| node.get(&path("files", sort));
     let page = read(b"\xff").is(200);
-    assert_eq!(
-        (page.text(), page.header("content-type")),
-        ("<p>".to_owned(), Some("text/html"))
-    );
+    assert_eq!((page.text(), page.header("content-type")), ("<p>".to_owned(), Some("text/html")));
     assert_eq!(read(b"large").is(200).body[..], large[..]);
     assert_eq!(read(b"both").is(200).text(), "three");
     read(b"gone").refused(404, "not_found");
@@ -230,14 +194,8 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     node.delete(&path("papers", b"both")).refused(503, "moved");
     let listed = kinfold(&cluster, &["table", "list"]);
     let listed = String::from_utf8_lossy(&listed.stdout).into_owned();
-    assert!(
-        listed.contains("moved to") && listed.contains("files"),
-        "{listed}"
-    );
-    assert_eq!(
-        copy(&cluster, 0, "papers", "files", &["--switch"]).0["switched"],
-        true
-    );
+    assert!(listed.contains("moved to") && listed.contains("files"), "{listed}");
+    assert_eq!(copy(&cluster, 0, "papers", "files", &["--switch"]).0["switched"], true);
     let back = kinfold(&cluster, &["table", "set", "papers", "--moved-to", ""]);
     assert!(back.status.success(), "{back:?}");
     node.put(&path("papers", b"again"), "x").is(204);

@@ -19,11 +19,7 @@ fn seen(node: &Http, path: &str) -> (u16, Vec<Option<String>>, String) {
     let read = node.get(path);
     let fields = ["etag", "kinfold-version", "kinfold-expires", "content-type"];
     let fields = fields.map(|name| read.header(name).map(str::to_owned));
-    let value = if read.status == 200 {
-        read.text()
-    } else {
-        String::new()
-    };
+    let value = if read.status == 200 { read.text() } else { String::new() };
     (read.status.as_u16(), fields.to_vec(), value)
 }
 
@@ -85,10 +81,7 @@ fn a_refusal_is_told_in_words_and_again_when_it_is_sent_again() {
     let problem = refused.document();
     assert_eq!(
         (&problem["detail"], &problem["stored"]),
-        (
-            &json!("the counter is 0 and would become -1, but it may not go below 0"),
-            &json!("no")
-        )
+        (&json!("the counter is 0 and would become -1, but it may not go below 0"), &json!("no"))
     );
     refused.refused(409, "operation_refused");
     // There is one again, and both get what they were told.
@@ -101,26 +94,17 @@ fn a_refusal_is_told_in_words_and_again_when_it_is_sent_again() {
 
 #[test]
 fn a_module_for_strict_tables_is_refused_to_others() {
-    let cluster = Cluster::start(
-        1,
-        Plan::with("[tables.visits]\nreconciler = \"pn-counter\"\n"),
-    );
+    let cluster = Cluster::start(1, Plan::with("[tables.visits]\nreconciler = \"pn-counter\"\n"));
     let node = cluster.at(0);
     let made = node.put("/v1/tables/stock", r#"{"reconciler":"counter"}"#);
     let says = made.document()["detail"].to_string();
-    assert!(
-        says.contains("strict tables only") && says.contains("consistency"),
-        "{says}"
-    );
+    assert!(says.contains("strict tables only") && says.contains("consistency"), "{says}");
     made.refused(422, "invalid_table");
     let changed = Request::new(hyper::Method::PATCH, "/v1/tables/visits");
     let changed = node.send(changed.body(r#"{"reconciler":"counter"}"#));
     changed.refused(422, "invalid_table");
     let shown = node.get("/v1/reconcilers/counter").is(200).document();
-    assert_eq!(
-        (&shown["strict_only"], &shown["built_in"]),
-        (&json!(true), &json!(true))
-    );
+    assert_eq!((&shown["strict_only"], &shown["built_in"]), (&json!(true), &json!(true)));
     // Nor does an upload bring it to a table that is there.
     let module = include_bytes!("../../reconcilers/prebuilt/counter.wasm");
     let upload = Request::put("/v1/reconcilers/pn-counter", &module[..]);

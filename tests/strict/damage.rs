@@ -18,10 +18,7 @@ fn a_node_gets_back_the_rows_that_it_cannot_read() {
     let path = |number: usize| item("locks", format!("i{number}"));
     for number in 0..ITEMS {
         let path = format!("{}?timeout_ms=20000", path(number));
-        cluster
-            .at(number % 3)
-            .put(&path, format!("value {number}"))
-            .is(204);
+        cluster.at(number % 3).put(&path, format!("value {number}")).is(204);
     }
     let node = &cluster.nodes[0];
     until("it has all items", || {

@@ -34,9 +34,7 @@ fn an_index_and_a_history_miss_nothing_when_a_node_dies() {
     let run = |arguments: &[&str]| {
         let mut command = std::process::Command::new(KINFOLD);
         command.args(["table", "set", "locks"]).args(arguments);
-        let output = command
-            .env("KINFOLD_ENDPOINT", cluster.nodes[1].endpoint())
-            .output();
+        let output = command.env("KINFOLD_ENDPOINT", cluster.nodes[1].endpoint()).output();
         let output = output.expect("it runs");
         assert!(output.status.success(), "{output:?}");
     };
@@ -59,21 +57,12 @@ fn an_index_and_a_history_miss_nothing_when_a_node_dies() {
         let wanted: BTreeSet<String> = numbers.map(|number| format!("i{number}")).collect();
         eventually("the index has all items", || {
             let found = pages(cluster.at(0), &path, "")?;
-            let keys = found
-                .iter()
-                .filter_map(|item| item["partition_key"].as_str());
+            let keys = found.iter().filter_map(|item| item["partition_key"].as_str());
             keys.eq(&wanted).then_some(()).ok_or(format!("{found:?}"))
         });
     }
     let cursor = begun["cursor"].as_str().expect("a cursor");
-    let changes = eventually("the history is read", || {
-        pages(cluster.at(2), &history, cursor)
-    });
-    let from_red = changes
-        .iter()
-        .filter(|it| it["old"]["value"]["colour"] == "red");
-    assert_eq!(
-        (changes.len(), from_red.count()),
-        (ITEMS + ITEMS / 2, ITEMS / 2)
-    );
+    let changes = eventually("the history is read", || pages(cluster.at(2), &history, cursor));
+    let from_red = changes.iter().filter(|it| it["old"]["value"]["colour"] == "red");
+    assert_eq!((changes.len(), from_red.count()), (ITEMS + ITEMS / 2, ITEMS / 2));
 }

@@ -23,9 +23,7 @@ fn can_be_missed(cluster: &Cluster, node: usize, asked: usize, value: &str) {
 #[test]
 fn items_get_copies_on_nodes_that_join_and_on_a_new_disk() {
     let cluster = Cluster::prepare(3, Plan::with(LOCKS));
-    let [a, b, c] = &cluster.nodes[..] else {
-        unreachable!("three nodes")
-    };
+    let [a, b, c] = &cluster.nodes[..] else { unreachable!("three nodes") };
     a.configure(&[a.address()], LOCKS);
     a.start();
     a.wait_ready();
@@ -52,9 +50,7 @@ fn items_get_copies_on_nodes_that_join_and_on_a_new_disk() {
 #[test]
 fn clients_notice_nothing_when_nodes_come_and_go() {
     let cluster = Cluster::prepare(4, Plan::default());
-    let [a, b, c, d] = &cluster.nodes[..] else {
-        unreachable!("four nodes")
-    };
+    let [a, b, c, d] = &cluster.nodes[..] else { unreachable!("four nodes") };
     for node in [a, b, c] {
         // Strict tables would wait for a fourth seed.
         node.configure(&cluster.seeds()[..3], "");

@@ -41,9 +41,7 @@ fn with_copies() -> Cluster {
     let cluster = Cluster::start(3, Plan::default());
     let strict = r#"{"consistency":"strict"}"#;
     cluster.at(0).put("/v1/tables/locks", strict).is(201);
-    until("strict tables have begun", || {
-        cluster.at(0).get(&item("locks", "none")).status == 404
-    });
+    until("strict tables have begun", || cluster.at(0).get(&item("locks", "none")).status == 404);
     cluster
 }
 
@@ -67,16 +65,10 @@ fn use_an_item(nodes: &[&Http], path: &str) {
     next().get(path).refused(404, "not_found");
     let made = next().send(put(path, "a", "if-none-match", "*")).is(204);
     let refused = next().send(put(path, "b", "if-none-match", "*"));
-    assert_eq!(
-        (version(&refused), tag(&refused)),
-        (version(&made), tag(&made))
-    );
+    assert_eq!((version(&refused), tag(&refused)), (version(&made), tag(&made)));
     refused.refused(412, "precondition_failed");
     let read = next().get(path).is(200);
-    assert_eq!(
-        (read.text(), version(&read)),
-        ("a".to_owned(), version(&made))
-    );
+    assert_eq!((read.text(), version(&read)), ("a".to_owned(), version(&made)));
     let changed = next().put_with(path, "c", &read.token()).is(204);
     assert!(version(&changed) > version(&made));
     let late = next().put_with(path, "d", &read.token());
@@ -106,10 +98,7 @@ fn one_node_keeps_strict_items_over_a_restart() {
         let again = node.send(keyed()).is(204);
         assert_eq!(version(&again), version(&first));
         let read = node.get(&item("locks", "b")).is(200);
-        assert_eq!(
-            (read.text(), version(&read)),
-            ("second".to_owned(), version(&second))
-        );
+        assert_eq!((read.text(), version(&read)), ("second".to_owned(), version(&second)));
         assert_eq!(node.get(&item("locks", "a")).is(200).text(), "e");
     }
 }
@@ -117,9 +106,7 @@ fn one_node_keeps_strict_items_over_a_restart() {
 #[test]
 fn three_nodes_have_one_value_at_every_moment() {
     let cluster = Cluster::start(3, Plan::default());
-    let made = cluster
-        .at(0)
-        .put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
+    let made = cluster.at(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
     made.is(201);
     let nodes: Vec<&Http> = (0..3).map(|node| cluster.at(node)).collect();
     // As many as it takes to have each node lead some of them.
@@ -149,20 +136,11 @@ fn a_definition_says_what_is_so_and_stays() {
     let path = "/v1/tables/locks";
     let shown = node.get(path).is(200).document();
     assert_eq!(shown["consistency"], "strict");
-    for gone in [
-        "n",
-        "r",
-        "w",
-        "quorum",
-        "fold_above",
-        "max_siblings",
-        "max_actors",
-    ] {
+    for gone in ["n", "r", "w", "quorum", "fold_above", "max_siblings", "max_actors"] {
         assert_eq!(shown[gone], Value::Null, "{gone}");
     }
     node.put(path, shown.to_string()).is(200);
-    node.put(path, json!({"consistency": "strict", "n": 1}).to_string())
-        .is(200);
+    node.put(path, json!({"consistency": "strict", "n": 1}).to_string()).is(200);
     let refuse = |method: Method, body: Value| {
         let request = Request::new(method, path).body(body.to_string());
         node.send(request).refused(422, "invalid_table");
@@ -173,17 +151,12 @@ fn a_definition_says_what_is_so_and_stays() {
     refuse(Method::PATCH, json!({"reconciler": "lww"}));
     let run = |arguments: &[&str]| {
         let mut command = std::process::Command::new(KINFOLD);
-        command
-            .args(arguments)
-            .env("KINFOLD_ENDPOINT", cluster.nodes[0].endpoint());
+        command.args(arguments).env("KINFOLD_ENDPOINT", cluster.nodes[0].endpoint());
         let output = command.output().expect("it runs");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("text")
     };
     run(&["table", "set", "names", "--consistency", "strict"]);
     assert!(run(&["table", "show", "names"]).contains("strict"));
-    assert_eq!(
-        node.get("/v1/tables/names").document()["consistency"],
-        "strict"
-    );
+    assert_eq!(node.get("/v1/tables/names").document()["consistency"], "strict");
 }

@@ -63,11 +63,7 @@ fn a_name_is_free_again_after_its_table() {
         here.put(&key, "old").is(204);
         here.delete(&format!("{path}?confirm=locks")).is(204);
         there.get(&key).refused(404, "no_such_table");
-        let next = if round == 1 {
-            "{}"
-        } else {
-            r#"{"consistency":"strict"}"#
-        };
+        let next = if round == 1 { "{}" } else { r#"{"consistency":"strict"}"# };
         there.put(path, next).is(201);
         there.get(&key).refused(404, "not_found");
     }
@@ -90,9 +86,7 @@ fn a_first_seed_that_lost_its_disk_gives_no_name_away_again() {
 
     cluster.nodes[1..].iter().for_each(Node::start);
     assert!(cluster.settle(), "ports stay theirs");
-    until("the name is taken there, too", || {
-        cluster.at(0).send(take("second")).status == 412
-    });
+    until("the name is taken there, too", || cluster.at(0).send(take("second")).status == 412);
 }
 
 #[test]

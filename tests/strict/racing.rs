@@ -35,17 +35,14 @@ fn one_of_fifty_clients_makes_an_item_while_a_node_dies() {
                 let request = with(request, "idempotency-key", &key);
                 (name, insist(&cluster, client % 3, &request))
             };
-            let clients: Vec<_> = (0..CLIENTS)
-                .map(|client| scope.spawn(move || attempt(client)))
-                .collect();
+            let clients: Vec<_> =
+                (0..CLIENTS).map(|client| scope.spawn(move || attempt(client))).collect();
             cluster.nodes[dies].kill9();
             let replies = clients.into_iter().map(|client| client.join());
             replies.map(|reply| reply.expect("an answer")).collect()
         });
-        let winners: Vec<&(String, Reply)> = replies
-            .iter()
-            .filter(|(_, reply)| reply.status.as_u16() == 204)
-            .collect();
+        let winners: Vec<&(String, Reply)> =
+            replies.iter().filter(|(_, reply)| reply.status.as_u16() == 204).collect();
         assert_eq!(winners.len(), 1, "race {race}: {winners:?}");
         let (name, won) = winners[0];
         for (_, reply) in replies.iter().filter(|(other, _)| other != name) {

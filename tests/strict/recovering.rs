@@ -74,27 +74,17 @@ fn the_last_node_goes_on_without_two_that_are_lost() {
         let says = a.try_view().unwrap_or_default()["strict"]["says"].to_string();
         says.contains("kinfold cluster recover --lost b,c")
     });
-    assert_eq!(
-        a.http().get(&format!("{}?timeout_ms=500", path(0))).status,
-        503
-    );
+    assert_eq!(a.http().get(&format!("{}?timeout_ms=500", path(0))).status, 503);
 
     // What is wrong changes nothing.
-    for (lost, why) in [
-        ("a,b,c", "is up"),
-        ("b", "c does not answer"),
-        ("x", "no member"),
-    ] {
+    for (lost, why) in [("a,b,c", "is up"), ("b", "c does not answer"), ("x", "no member")] {
         let (is_done, said) = recover(&cluster, 0, lost);
         assert!(!is_done && said.contains(why), "{lost}: {said}");
     }
     assert_eq!(a.members(), ["a", "b", "c"]);
 
     let (is_done, said) = recover(&cluster, 0, "b,c");
-    assert!(
-        is_done && said.contains("missing in partitions 0-255"),
-        "{said}"
-    );
+    assert!(is_done && said.contains("missing in partitions 0-255"), "{said}");
     assert_eq!(a.members(), ["a"]);
     for number in 0..ITEMS {
         let read = a.http().get(&path(number)).is(200);

@@ -5,9 +5,7 @@ use super::*;
 /// What `kinfold cluster status` prints when it asks this node.
 fn status(cluster: &Cluster, node: usize) -> String {
     let mut command = std::process::Command::new(KINFOLD);
-    command
-        .args(["cluster", "status"])
-        .env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
+    command.args(["cluster", "status"]).env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
     let output = command.output().expect("it runs");
     assert!(output.status.success(), "{output:?}");
     String::from_utf8(output.stdout).expect("text")
@@ -25,10 +23,7 @@ fn without_leader(cluster: &Cluster, node: usize) -> u64 {
 fn status_names_the_nodes_that_strict_tables_miss() {
     let cluster = Cluster::start(3, Plan::default());
     assert!(!status(&cluster, 0).contains("strict"));
-    assert_eq!(
-        cluster.at(0).get("/v1/cluster").document()["strict"],
-        Value::Null
-    );
+    assert_eq!(cluster.at(0).get("/v1/cluster").document()["strict"], Value::Null);
     let strict = r#"{"consistency":"strict"}"#;
     cluster.at(0).put("/v1/tables/locks", strict).is(201);
     wait_whole(&cluster.nodes[0]);

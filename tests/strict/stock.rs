@@ -90,8 +90,7 @@ fn ten_pieces_are_sold_to_forty_buyers_in_each_language() {
     );
     let node = || {
         let mut node = Command::new("node");
-        node.args(["--import", "tsx"])
-            .current_dir(root.join("clients/typescript"));
+        node.args(["--import", "tsx"]).current_dir(root.join("clients/typescript"));
         node
     };
     run_if(

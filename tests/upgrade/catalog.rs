@@ -43,20 +43,12 @@ impl Catalog {
             let name = table["name"].as_str().expect("a name").to_owned();
             (name, table.clone())
         };
-        Catalog {
-            tables: tables.map(named).collect(),
-            changes: 0,
-            modules: Vec::new(),
-        }
+        Catalog { tables: tables.map(named).collect(), changes: 0, modules: Vec::new() }
     }
 
     fn put(&mut self, cluster: &Cluster, node: usize, name: &str, definition: Value) {
         let path = format!("/v1/tables/{name}?{PATIENT}");
-        let status = if self.tables.contains_key(name) {
-            200
-        } else {
-            201
-        };
+        let status = if self.tables.contains_key(name) { 200 } else { 201 };
         let reply = cluster.at(node).put(&path, definition.to_string());
         reply.is(status);
         self.tables.insert(name.to_owned(), definition);
@@ -109,10 +101,8 @@ impl Catalog {
     /// Waits until every node folds with every uploaded module.
     #[track_caller]
     pub fn wait_folded(&self, cluster: &Cluster) {
-        for (node, name) in cluster
-            .nodes
-            .iter()
-            .flat_map(|node| self.modules.iter().map(move |name| (node, name)))
+        for (node, name) in
+            cluster.nodes.iter().flat_map(|node| self.modules.iter().map(move |name| (node, name)))
         {
             eventually(&format!("node {} folds with {name}", node.name), || {
                 let reply = node.http().get(&item(name, "k"));

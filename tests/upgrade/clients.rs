@@ -54,9 +54,7 @@ impl Progress<'_> {
     #[track_caller]
     pub fn wait_for(&self, more: usize) {
         let enough = self.served.load(Ordering::Relaxed) + more;
-        until("clients are served", || {
-            self.served.load(Ordering::Relaxed) >= enough
-        });
+        until("clients are served", || self.served.load(Ordering::Relaxed) >= enough);
     }
 }
 
@@ -198,9 +196,7 @@ impl Client<'_> {
             }
         }
         let why = why.join("; then ");
-        self.record
-            .wrong
-            .push(format!("no node serves: {why}\n  {asked}"));
+        self.record.wrong.push(format!("no node serves: {why}\n  {asked}"));
         (Written::Perhaps, None)
     }
 
@@ -235,11 +231,8 @@ impl Client<'_> {
         };
         self.record.read(item, &shape.values(&read), false);
         let is_deleted = round / REGISTERS % 5 == 4;
-        let mut request = if is_deleted {
-            Request::delete(item)
-        } else {
-            Request::put(item, value.clone())
-        };
+        let mut request =
+            if is_deleted { Request::delete(item) } else { Request::put(item, value.clone()) };
         if let Some(token) = read.context() {
             request = request.context(token).expect("a token");
         }

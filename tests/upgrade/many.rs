@@ -62,9 +62,7 @@ fn lists_and_batches_wait_for_the_last_member_of_0_1() {
     eventually("every node knows that all are upgraded", || {
         let told = (0..3).map(|node| cluster.at(node).get("/v1/tables/events/items?limit=1"));
         let status: Vec<u16> = told.map(|reply| reply.status.as_u16()).collect();
-        (status == [200; 3])
-            .then_some(())
-            .ok_or(format!("{status:?}"))
+        (status == [200; 3]).then_some(()).ok_or(format!("{status:?}"))
     });
     cluster.at(0).post("/v1/batch", batch.to_string()).is(200);
     let mut wanted: Vec<Value> = (0..ITEMS).map(|item| json!(format!("{item:03}"))).collect();

@@ -32,9 +32,7 @@ fn said(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
     let request = with(Request::get(path), "accept", "application/json");
     let shown = cluster.at(node).send(request).is(200).document();
     let siblings = shown["siblings"].as_array().expect("siblings").iter();
-    siblings
-        .map(|sibling| sibling["next_release"].clone())
-        .collect()
+    siblings.map(|sibling| sibling["next_release"].clone()).collect()
 }
 
 /// A cluster of the release before gets a setting of the next one.
@@ -53,17 +51,12 @@ fn upgrade_and_use(before: &Release, next: &Release) {
             assert!(refused.contains(words), "{words:?} is not in {refused}");
         }
         // Whatever else the node is asked, it does.
-        cluster
-            .at(index)
-            .put(&item(TABLE, "mixed"), "value")
-            .is(204);
+        cluster.at(index).put(&item(TABLE, "mixed"), "value").is(204);
     }
     replace(&cluster, 2, next);
     eventually("b knows that all are upgraded", || {
         let reply = define(&cluster, 1);
-        (reply.status == 200)
-            .then_some(())
-            .ok_or_else(|| reply.text())
+        (reply.status == 200).then_some(()).ok_or_else(|| reply.text())
     });
     until("all know the setting", || {
         (0..cluster.nodes.len()).all(|node| {
@@ -75,16 +68,8 @@ fn upgrade_and_use(before: &Release, next: &Release) {
     for turn in 0..2 {
         for node in 0..cluster.nodes.len() {
             let table = cluster.at(node).get(&format!("/v1/tables/{TABLE}"));
-            assert_eq!(
-                table.is(200).document()["next_release"],
-                "a word",
-                "turn {turn}"
-            );
-            assert_eq!(
-                said(&cluster, node, "new"),
-                [json!("a word")],
-                "turn {turn}"
-            );
+            assert_eq!(table.is(200).document()["next_release"], "a word", "turn {turn}");
+            assert_eq!(said(&cluster, node, "new"), [json!("a word")], "turn {turn}");
             assert_eq!(said(&cluster, node, "old"), [Value::Null], "turn {turn}");
         }
         if turn == 0 {
@@ -99,15 +84,8 @@ fn upgrade_and_use(before: &Release, next: &Release) {
     before.takes(node);
     node.start();
     assert!(!node.wait_end().success(), "it must not open this");
-    let last = node
-        .said()
-        .lines()
-        .last()
-        .map(str::to_owned)
-        .expect("it says why");
-    let is_named = ["newer kinfold", "later release"]
-        .iter()
-        .any(|words| last.contains(words));
+    let last = node.said().lines().last().map(str::to_owned).expect("it says why");
+    let is_named = ["newer kinfold", "later release"].iter().any(|words| last.contains(words));
     assert!(is_named, "{last}");
     assert!(!last.contains("damaged"), "{last}");
     next.takes(node);

@@ -39,11 +39,7 @@ impl Shape {
                 let cart = reply.document();
                 let entries = cart.as_object().expect("a cart").iter();
                 let name = |(name, quantity): (&String, &serde_json::Value)| {
-                    if *quantity == 1 {
-                        name.clone()
-                    } else {
-                        format!("{name}, {quantity} times")
-                    }
+                    if *quantity == 1 { name.clone() } else { format!("{name}, {quantity} times") }
                 };
                 entries.map(name).collect()
             }
@@ -67,11 +63,7 @@ pub struct Contents {
 
 impl Contents {
     fn new(shape: Shape) -> Self {
-        Contents {
-            shape,
-            certain: BTreeSet::new(),
-            perhaps: BTreeSet::new(),
-        }
+        Contents { shape, certain: BTreeSet::new(), perhaps: BTreeSet::new() }
     }
 
     /// What is wrong with an item that shows these values.

@@ -25,10 +25,7 @@ pub struct Release {
 impl Release {
     /// The program under test.
     pub fn under_test() -> Self {
-        Release {
-            name: "the program under test".to_owned(),
-            program: KINFOLD.into(),
-        }
+        Release { name: "the program under test".to_owned(), program: KINFOLD.into() }
     }
 
     /// Returns the program of an earlier release. If it is unavailable, reports the current test as
@@ -40,10 +37,7 @@ impl Release {
         let index = index.expect("a released version");
         let unpacked = UNPACKED[index].get_or_init(|| unpack(version, EARLIER[index].1));
         let program = unpacked.as_ref().inspect_err(|why| skipped(why)).ok()?;
-        Some(Release {
-            name: version.to_owned(),
-            program: program.clone(),
-        })
+        Some(Release { name: version.to_owned(), program: program.clone() })
     }
 
     /// A build of this code with what the next release may bring: one more setting of
@@ -67,19 +61,8 @@ impl Release {
 fn build_next() -> PathBuf {
     const NAME: &str = "kinfold-next-release";
     let built = Command::new(env!("CARGO"))
-        .args([
-            "build",
-            "--locked",
-            "--features",
-            "next-release",
-            "--bin",
-            NAME,
-        ])
-        .args(if cfg!(debug_assertions) {
-            &[][..]
-        } else {
-            &["--release"]
-        })
+        .args(["build", "--locked", "--features", "next-release", "--bin", NAME])
+        .args(if cfg!(debug_assertions) { &[][..] } else { &["--release"] })
         .current_dir(env!("CARGO_MANIFEST_DIR"))
         .output()
         .expect("cargo is there, it runs this test");
@@ -92,14 +75,9 @@ fn build_next() -> PathBuf {
 fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
     let releases = std::env::var_os("KINFOLD_RELEASES")
         .ok_or("KINFOLD_RELEASES does not name a directory of earlier releases")?;
-    let packed = Path::new(&releases)
-        .join(commit)
-        .join("kinfold-x86_64-linux.xz");
+    let packed = Path::new(&releases).join(commit).join("kinfold-x86_64-linux.xz");
     let from = packed.display();
-    assert!(
-        packed.exists(),
-        "release {name} is not at {from}; check KINFOLD_RELEASES"
-    );
+    assert!(packed.exists(), "release {name} is not at {from}; check KINFOLD_RELEASES");
     if !cfg!(all(target_os = "linux", target_arch = "x86_64")) {
         return Err(format!("the program of {name} is for Linux on x86-64"));
     }
@@ -118,9 +96,7 @@ fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
         .output()
         .expect("a shell");
     if unpacked.status.code() == Some(COMMAND_NOT_FOUND) {
-        return Err(format!(
-            "there is no xz to unpack the program of {name} with"
-        ));
+        return Err(format!("there is no xz to unpack the program of {name} with"));
     }
     let said = String::from_utf8_lossy(&unpacked.stderr);
     assert!(unpacked.status.success(), "{from}: {said}");

@@ -33,13 +33,8 @@ fn strict_tables_wait_for_the_last_member_of_0_2() {
         let detail = refused.refused(409, "nodes_too_old");
         assert!(detail.contains(too_old), "{too_old:?} is not in {detail}");
         for node in &cluster.nodes {
-            node.http()
-                .get("/v1/tables/locks")
-                .refused(404, "no_such_table");
-            assert_eq!(
-                node.http().get(&item("raw", "old")).is(200).text(),
-                "of 0.2"
-            );
+            node.http().get("/v1/tables/locks").refused(404, "no_such_table");
+            assert_eq!(node.http().get(&item("raw", "old")).is(200).text(), "of 0.2");
         }
     }
     cluster.nodes[2].configure(&cluster.seeds(), LOCKS);
@@ -47,9 +42,7 @@ fn strict_tables_wait_for_the_last_member_of_0_2() {
     eventually("the table of the config files is there", || {
         let told = (0..3).map(|node| cluster.at(node).get("/v1/tables/locks"));
         let status: Vec<u16> = told.map(|reply| reply.status.as_u16()).collect();
-        (status == [200; 3])
-            .then_some(())
-            .ok_or(format!("{status:?}"))
+        (status == [200; 3]).then_some(()).ok_or(format!("{status:?}"))
     });
     cluster.at(0).put("/v1/tables/names", definition).is(201);
     for (node, table) in ["locks", "names", "locks"].into_iter().enumerate() {

@@ -26,9 +26,7 @@ fn retry(cluster: &Cluster, first: u64, request: Request) -> Reply {
     let mut nodes = (0..3).cycle().skip(first as usize % 3);
     eventually("a node reports the outcome", || {
         let node = cluster.at(nodes.next().expect("a cycle is endless"));
-        let reply = node
-            .try_send(request.clone())
-            .map_err(|error| error.to_string())?;
+        let reply = node.try_send(request.clone()).map_err(|error| error.to_string())?;
         match reply.status.as_u16() {
             500.. => Err(reply.text()),
             _ => Ok(reply),
@@ -39,30 +37,20 @@ fn retry(cluster: &Cluster, first: u64, request: Request) -> Reply {
 fn dynamodb(operation: &str, body: Value) -> Request {
     let request = Request::post("/v1/dynamodb", body.to_string());
     let request = with(request, "content-type", "application/x-amz-json-1.0");
-    with(
-        request,
-        "x-amz-target",
-        &format!("DynamoDB_20120810.{operation}"),
-    )
+    with(request, "x-amz-target", &format!("DynamoDB_20120810.{operation}"))
 }
 
 fn create_tables(cluster: &Cluster) {
     let accounts =
         json!({"consistency": "strict", "history": "1h", "indexes": {"by_round": "/round"}});
-    cluster
-        .at(0)
-        .put("/v1/tables/accounts", accounts.to_string())
-        .is(201);
+    cluster.at(0).put("/v1/tables/accounts", accounts.to_string()).is(201);
     let counters = json!({
         "TableName": "counters",
         "BillingMode": "PAY_PER_REQUEST",
         "AttributeDefinitions": [{"AttributeName": "pk", "AttributeType": "S"}],
         "KeySchema": [{"AttributeName": "pk", "KeyType": "HASH"}],
     });
-    cluster
-        .at(0)
-        .send(dynamodb("CreateTable", counters))
-        .is(200);
+    cluster.at(0).send(dynamodb("CreateTable", counters)).is(200);
     cluster.nodes.iter().for_each(wait_whole);
 }
 
@@ -87,11 +75,7 @@ fn run_round(cluster: &Cluster, round: u64) {
         json!({"put": {"table": "accounts", "partition_key": format!("a{account}"), "value": value}})
     });
     let body = json!({"requests": puts.collect::<Vec<_>>()}).to_string();
-    send(idempotent(
-        Request::post("/v1/transaction", body),
-        "transaction",
-    ))
-    .is(200);
+    send(idempotent(Request::post("/v1/transaction", body), "transaction")).is(200);
 
     let increment = json!({
         "TableName": "counters",
@@ -101,11 +85,7 @@ fn run_round(cluster: &Cluster, round: u64) {
         "ReturnValues": "ALL_NEW",
     });
     let invocation = format!("update-{round}");
-    let update = with(
-        dynamodb("UpdateItem", increment),
-        "amz-sdk-invocation-id",
-        &invocation,
-    );
+    let update = with(dynamodb("UpdateItem", increment), "amz-sdk-invocation-id", &invocation);
     let updated = send(update).is(200).document();
     assert_eq!(updated["Attributes"]["n"]["N"], round.to_string());
 

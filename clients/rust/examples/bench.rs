@@ -48,9 +48,7 @@ async fn ours(table: Table) -> Outcome {
 }
 
 async fn theirs(authority: String) -> Outcome {
-    let stream = Target::plain(authority.clone())
-        .dial(CONNECT_TIMEOUT)
-        .await?;
+    let stream = Target::plain(authority.clone()).dial(CONNECT_TIMEOUT).await?;
     let (mut sender, connection): (SendRequest<Full<Bytes>>, _) =
         http1::handshake(TokioIo::new(stream)).await?;
     let moving = tokio::spawn(connection);
@@ -68,10 +66,8 @@ async fn theirs(authority: String) -> Outcome {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Outcome {
     let endpoints = std::env::var("KINFOLD_ENDPOINT")?;
-    let authorities: Vec<&str> = endpoints
-        .split(',')
-        .map(|one| one.trim_start_matches("http://"))
-        .collect();
+    let authorities: Vec<&str> =
+        endpoints.split(',').map(|one| one.trim_start_matches("http://")).collect();
     let table = Client::new(&endpoints)?.table("profiles");
     for turn in 0..=ROUNDS {
         let ours = cost((0..AT_ONCE).map(|_| ours(table.clone()))).await?;

@@ -33,9 +33,10 @@ impl Access {
     /// Trusts the authorities in this PEM file, and no others.
     pub fn with_authorities(mut self, file: &Path) -> Result<Self, ClientError> {
         let authorities = Authorities::of_file(file);
-        self.authorities = Some(authorities.map_err(|error| ClientError::BadAuthorities {
-            reason: error.to_string(),
-        })?);
+        self.authorities = Some(
+            authorities
+                .map_err(|error| ClientError::BadAuthorities { reason: error.to_string() })?,
+        );
         Ok(self)
     }
 

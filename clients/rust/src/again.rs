@@ -69,10 +69,7 @@ impl Client {
     pub(crate) async fn deliver(&self, request: &Request, repeats: bool) -> Delivered {
         // A request that cannot be built is the caller's mistake, and no node's fault.
         if let Err(error) = self.build(request) {
-            return Delivered {
-                answer: Err(error),
-                may_be_stored: false,
-            };
+            return Delivered { answer: Err(error), may_be_stored: false };
         }
         let inner = &*self.inner;
         let about = About {
@@ -118,10 +115,7 @@ impl Client {
                 after: inner.timeout,
             })
         });
-        Delivered {
-            answer,
-            may_be_stored,
-        }
+        Delivered { answer, may_be_stored }
     }
 
     /// Sends a request to one endpoint, once, and tells it which attempt this is.
@@ -132,23 +126,18 @@ impl Client {
         attempts: Option<&Attempts>,
     ) -> Result<Reply, Loss> {
         let endpoint = &self.inner.endpoints[place];
-        let lost = |error| Loss {
-            error,
-            was_sent: true,
-        };
+        let lost = |error| Loss { error, was_sent: true };
         loop {
             let mut message = self.build(request).map_err(lost)?;
-            endpoint
-                .address(&mut message, &request.path)
-                .map_err(lost)?;
+            endpoint.address(&mut message, &request.path).map_err(lost)?;
             let time = &self.inner.time;
             if let Some(attempts) = attempts {
                 attempts.count(time, place, wall::moment(), message.headers_mut());
             }
             return match exchange(endpoint, message).await {
-                Ok(reply) if !is_of_node(&reply) => Err(lost(ClientError::NoNode {
-                    endpoint: endpoint.url.clone(),
-                })),
+                Ok(reply) if !is_of_node(&reply) => {
+                    Err(lost(ClientError::NoNode { endpoint: endpoint.url.clone() }))
+                }
                 Ok(reply) => {
                     time.hear(place, &reply.headers, wall::moment);
                     Ok(reply)
@@ -162,10 +151,7 @@ impl Client {
                 Err(Attempt::Failed(error)) => Err(lost(error)),
                 Err(Attempt::NotSent(source, _)) => {
                     attempts.into_iter().for_each(Attempts::was_not_sent);
-                    Err(Loss {
-                        error: self.unreachable(Some(source)),
-                        was_sent: false,
-                    })
+                    Err(Loss { error: self.unreachable(Some(source)), was_sent: false })
                 }
             };
         }

@@ -139,9 +139,7 @@ impl Call<Context> {
 
     /// Sets the media type of the value, which readers get with it.
     pub fn content_type(mut self, media_type: &str) -> Self {
-        self.request = self
-            .request
-            .and_then(|request| request.content_type(media_type));
+        self.request = self.request.and_then(|request| request.content_type(media_type));
         self
     }
 }
@@ -165,15 +163,12 @@ impl<T: Send + 'static> IntoFuture for Call<T> {
                 false => Named::ByCaller,
             };
             let delivered = self.client.deliver(&request, true).await;
-            delivered
-                .answer
-                .and_then(self.read)
-                .map_err(|error| match error {
-                    ClientError::Refused(problem) => {
-                        ClientError::Refused(problem.of_write(delivered.may_be_stored))
-                    }
-                    error => error,
-                })
+            delivered.answer.and_then(self.read).map_err(|error| match error {
+                ClientError::Refused(problem) => {
+                    ClientError::Refused(problem.of_write(delivered.may_be_stored))
+                }
+                error => error,
+            })
         })
     }
 }

@@ -49,11 +49,7 @@ impl Call<Changes> {
 
 fn changes(reply: Reply) -> Result<Changes, ClientError> {
     let (items, cursor) = in_json::page(&reply, |item| {
-        Ok(Change {
-            key: item.key()?,
-            item: item.item()?,
-            expired: item.expired,
-        })
+        Ok(Change { key: item.key()?, item: item.item()?, expired: item.expired })
     })?;
     Ok(Changes { items, cursor })
 }

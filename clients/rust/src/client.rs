@@ -184,10 +184,8 @@ impl Client {
                 return (place, Err(error));
             }
             let answer = timeout(inner.timeout, exchange(endpoint, message)).await;
-            let late = |_| ClientError::TimedOut {
-                endpoint: endpoint.url.clone(),
-                after: inner.timeout,
-            };
+            let late =
+                |_| ClientError::TimedOut { endpoint: endpoint.url.clone(), after: inner.timeout };
             match answer.map_err(late) {
                 Ok(Ok(reply)) if !is_of_node(&reply) => {
                     let endpoint = endpoint.url.clone();
@@ -244,9 +242,7 @@ impl Client {
         &self,
         request: &Request,
     ) -> Result<hyper::Request<Full<Bytes>>, ClientError> {
-        let bad = || ClientError::BadPath {
-            path: request.path.clone(),
-        };
+        let bad = || ClientError::BadPath { path: request.path.clone() };
         if !request.path.starts_with('/') {
             return Err(bad());
         }
@@ -318,14 +314,7 @@ pub(crate) async fn take_in(
     let body = Limited::new(body, MAX_REPLY_BYTES)
         .collect()
         .await
-        .map_err(|source| ClientError::BadBody {
-            endpoint: endpoint.url.clone(),
-            source,
-        })?
+        .map_err(|source| ClientError::BadBody { endpoint: endpoint.url.clone(), source })?
         .to_bytes();
-    Ok(Reply {
-        status: parts.status,
-        headers: parts.headers,
-        body,
-    })
+    Ok(Reply { status: parts.status, headers: parts.headers, body })
 }

@@ -91,9 +91,8 @@ impl ClusterTime {
     fn at(&self, moment: Moment, now: Moment) -> Option<SystemTime> {
         let endpoints = self.endpoints();
         let heard = endpoints.iter().filter_map(|heard| heard.date);
-        let mut known: Vec<SystemTime> = heard
-            .filter_map(|(said, when)| said.checked_add(now.since(when)?))
-            .collect();
+        let mut known: Vec<SystemTime> =
+            heard.filter_map(|(said, when)| said.checked_add(now.since(when)?)).collect();
         known.sort_unstable();
         // The clock of one node may be wrong. Of two, a time too late would be the worse mistake.
         let time = *known.get(known.len().checked_sub(1)? / 2)?;
@@ -111,11 +110,7 @@ pub struct Attempts {
 
 impl Attempts {
     pub fn new(began: Moment) -> Self {
-        Attempts {
-            count: AtomicU32::new(0),
-            began,
-            sent: OnceLock::new(),
-        }
+        Attempts { count: AtomicU32::new(0), began, sent: OnceLock::new() }
     }
 
     /// Adds the headers of the next attempt, which goes to this endpoint.
@@ -158,17 +153,11 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn moment() -> Moment {
-        Moment {
-            steady: Instant::now() + HOUR,
-            wall: SystemTime::UNIX_EPOCH + HOUR * 500_000,
-        }
+        Moment { steady: Instant::now() + HOUR, wall: SystemTime::UNIX_EPOCH + HOUR * 500_000 }
     }
 
     fn later(moment: Moment, by: Duration) -> Moment {
-        Moment {
-            steady: moment.steady + by,
-            wall: moment.wall + by,
-        }
+        Moment { steady: moment.steady + by, wall: moment.wall + by }
     }
 
     fn hear(time: &ClusterTime, place: usize, date: &str, now: Moment) {
@@ -179,11 +168,7 @@ mod tests {
     fn said(attempts: &Attempts, time: &ClusterTime, now: Moment) -> (String, Option<String>) {
         let mut headers = HeaderMap::new();
         attempts.count(time, 0, now, &mut headers);
-        let text = |name| {
-            headers
-                .get(name)
-                .map(|value| value.to_str().expect("text").to_owned())
-        };
+        let text = |name| headers.get(name).map(|value| value.to_str().expect("text").to_owned());
         (text(ATTEMPT).unwrap_or_default(), text(SENT))
     }
 
@@ -192,12 +177,7 @@ mod tests {
         let (time, begin) = (ClusterTime::new(3), moment());
         // The clock of the second node is wrong.
         for (place, ahead) in [HOUR, HOUR * 9, HOUR].into_iter().enumerate() {
-            hear(
-                &time,
-                place,
-                &httpdate::fmt_http_date(begin.wall + ahead),
-                begin,
-            );
+            hear(&time, place, &httpdate::fmt_http_date(begin.wall + ahead), begin);
         }
         let began = later(begin, SECOND * 100);
         let attempts = Attempts::new(began);
@@ -218,20 +198,12 @@ mod tests {
             hear(&time, 0, date, begin);
             assert_eq!(said(&unknown, &time, begin).1, None);
         }
-        hear(
-            &time,
-            0,
-            &httpdate::fmt_http_date(begin.wall),
-            later(begin, SECOND),
-        );
+        hear(&time, 0, &httpdate::fmt_http_date(begin.wall), later(begin, SECOND));
         let learnt = httpdate::fmt_http_date(begin.wall - SECOND);
         assert_eq!(said(&unknown, &time, later(begin, SECOND)).1, Some(learnt));
         // One clock of this machine was set, or the other one stood still.
         for wall in [begin.wall + HOUR, begin.wall - HOUR] {
-            let now = Moment {
-                wall,
-                ..later(begin, SECOND)
-            };
+            let now = Moment { wall, ..later(begin, SECOND) };
             assert_eq!(said(&Attempts::new(now), &time, now).1, None);
         }
     }

@@ -40,10 +40,7 @@ pub(crate) const WRITE_LOOK_PATIENCE: Duration = Duration::from_millis(20);
 /// Whether the answer depends on the state that a write finds. Such an answer to an earlier attempt
 /// says nothing about a later one, which may find another state.
 fn is_refusal(status: StatusCode) -> bool {
-    matches!(
-        status,
-        StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED
-    )
+    matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED)
 }
 
 /// Why an attempt got no answer.
@@ -129,10 +126,7 @@ impl<'s> Delivery<'s> {
         let timeouts = if about.repeats { MAX_TIMEOUTS } else { 1 };
         Delivery {
             standing,
-            about: About {
-                timeout: about.timeout + about.wait,
-                ..about
-            },
+            about: About { timeout: about.timeout + about.wait, ..about },
             ends: now + about.timeout * timeouts + about.wait,
             attempts: Vec::new(),
             watched: None,
@@ -179,23 +173,12 @@ impl<'s> Delivery<'s> {
     }
 
     fn begin(&mut self, place: usize, what: What, began: Instant) {
-        self.attempts.push(Attempt {
-            place,
-            began,
-            what,
-            is_open: true,
-            was_sent: true,
-        });
+        self.attempts.push(Attempt { place, began, what, is_open: true, was_sent: true });
     }
 
     /// How long an answer may take before its absence is suspicious.
     fn patience(&self, place: usize) -> Duration {
-        let About {
-            kind,
-            timeout,
-            is_write,
-            ..
-        } = self.about;
+        let About { kind, timeout, is_write, .. } = self.about;
         if self.standing.count() == 1 {
             return timeout;
         }
@@ -273,9 +256,7 @@ impl<'s> Delivery<'s> {
     /// final.
     pub fn take(&mut self, attempt: usize, said: Result<Reply, Loss>, now: Instant) -> bool {
         self.attempts[attempt].is_open = false;
-        let Attempt {
-            place, began, what, ..
-        } = self.attempts[attempt];
+        let Attempt { place, began, what, .. } = self.attempts[attempt];
         let is_newest = self.watched == Some(attempt);
         match said {
             Ok(_) if what == What::Look => {
@@ -377,6 +358,5 @@ fn is_passing(status: StatusCode) -> bool {
 fn said_pause(reply: &Reply) -> Duration {
     let said = reply.header(RETRY_AFTER.as_str());
     let said = said.and_then(|seconds| seconds.parse().ok());
-    said.map_or(Duration::ZERO, Duration::from_secs)
-        .min(MAX_PAUSE)
+    said.map_or(Duration::ZERO, Duration::from_secs).min(MAX_PAUSE)
 }

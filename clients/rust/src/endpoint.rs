@@ -69,10 +69,7 @@ pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<Target>, ClientEr
 impl Endpoint {
     /// Reads an endpoint: `host:port`, or a URL, whose port may be left out.
     pub fn parse(text: &str, access: &Access) -> Result<Self, ClientError> {
-        let bad = |reason| ClientError::BadEndpoint {
-            endpoint: text.to_owned(),
-            reason,
-        };
+        let bad = |reason| ClientError::BadEndpoint { endpoint: text.to_owned(), reason };
         let (scheme, rest, default_port) = match text.split_once("://") {
             Some(("http", rest)) => ("http", rest, Some(HTTP)),
             Some(("https", rest)) => ("https", rest, Some(HTTPS)),
@@ -158,11 +155,7 @@ impl Endpoint {
             idle.retain(|kept| !kept.sender.is_closed());
         }
         if !sender.is_closed() && idle.len() < MAX_IDLE_CONNECTIONS {
-            idle.push(Kept {
-                sender,
-                runtime: Handle::current().id(),
-                since: wall::now(),
-            });
+            idle.push(Kept { sender, runtime: Handle::current().id(), since: wall::now() });
         }
     }
 
@@ -174,9 +167,8 @@ impl Endpoint {
     /// Makes a new connection.
     pub async fn connect(&self) -> io::Result<Sender> {
         let stream = self.target.dial(CONNECT_TIMEOUT).await?;
-        let (sender, connection) = http1::handshake(TokioIo::new(stream))
-            .await
-            .map_err(io::Error::other)?;
+        let (sender, connection) =
+            http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
                 // A request that waits on this connection gets an error of its own.

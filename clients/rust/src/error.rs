@@ -8,10 +8,7 @@ use crate::{MAX_REPLY_BYTES, Problem};
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{endpoint:?} is no endpoint: {reason}; write it like http://127.0.0.1:8101")]
-    BadEndpoint {
-        endpoint: String,
-        reason: &'static str,
-    },
+    BadEndpoint { endpoint: String, reason: &'static str },
     #[error("that is no key: one is written kf_ID_SECRET")]
     BadKey,
     #[error("the authorities cannot be used: {reason}")]
@@ -24,18 +21,12 @@ pub enum ClientError {
     #[error(
         "nothing answers at {endpoints} ({source}); start a node with `kinfold dev`, or name one that runs"
     )]
-    Unreachable {
-        endpoints: String,
-        source: std::io::Error,
-    },
+    Unreachable { endpoints: String, source: std::io::Error },
     /// An endpoint answered, but without a certificate that can be trusted, so nothing was sent.
     #[error(
         "no connection that can be trusted to {endpoints} ({source}); name the authority that made the node's certificate (--ca, KINFOLD_CA), or write http:// if the node has none"
     )]
-    Untrusted {
-        endpoints: String,
-        source: std::io::Error,
-    },
+    Untrusted { endpoints: String, source: std::io::Error },
     #[error(
         "{endpoint} did not answer within {}; if it was to write, that may be stored all the same, so read before you repeat it",
         humantime::format_duration(*after)
@@ -44,15 +35,9 @@ pub enum ClientError {
     #[error(
         "the connection to {endpoint} broke ({source}); if it was to write, that may be stored all the same, so read before you repeat it"
     )]
-    Broken {
-        endpoint: String,
-        source: hyper::Error,
-    },
+    Broken { endpoint: String, source: hyper::Error },
     #[error("the answer of {endpoint} broke off or is over {MAX_REPLY_BYTES} bytes: {source}")]
-    BadBody {
-        endpoint: String,
-        source: Box<dyn std::error::Error + Send + Sync>,
-    },
+    BadBody { endpoint: String, source: Box<dyn std::error::Error + Send + Sync> },
     #[error(
         "the answer is not the JSON that was expected ({source}); is the endpoint a kinfold node of this version?"
     )]

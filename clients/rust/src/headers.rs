@@ -32,8 +32,7 @@ pub fn is_json(content_type: &str) -> bool {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let ends_with = |end: &str| {
         let at = essence.len().checked_sub(end.len());
-        at.and_then(|at| essence.get(at..))
-            .is_some_and(|found| found.eq_ignore_ascii_case(end))
+        at.and_then(|at| essence.get(at..)).is_some_and(|found| found.eq_ignore_ascii_case(end))
     };
     essence.eq_ignore_ascii_case("application/json") || ends_with("+json")
 }

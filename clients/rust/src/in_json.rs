@@ -61,9 +61,7 @@ fn even_null<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Box<RawValue
 }
 
 fn not_json(error: impl std::fmt::Display) -> ClientError {
-    ClientError::NotJson {
-        source: serde::de::Error::custom(error),
-    }
+    ClientError::NotJson { source: serde::de::Error::custom(error) }
 }
 
 fn decode(text: &str) -> Result<Vec<u8>, ClientError> {
@@ -80,15 +78,9 @@ fn key(text: Option<&str>, base64: Option<&str>) -> Result<Option<Vec<u8>>, Clie
 
 impl InJson {
     pub fn key(&self) -> Result<Key, ClientError> {
-        let partition = key(
-            self.partition_key.as_deref(),
-            self.partition_key_base64.as_deref(),
-        )?;
+        let partition = key(self.partition_key.as_deref(), self.partition_key_base64.as_deref())?;
         let sort = key(self.sort_key.as_deref(), self.sort_key_base64.as_deref())?;
-        Ok(Key {
-            partition: partition.ok_or_else(|| not_json("an item has no key"))?,
-            sort,
-        })
+        Ok(Key { partition: partition.ok_or_else(|| not_json("an item has no key"))?, sort })
     }
 
     fn value(&self) -> Result<Option<Value>, ClientError> {
@@ -101,10 +93,7 @@ impl InJson {
             (None, Some(base64)) => decode(base64)?.into(),
             (None, None) => return Ok(None),
         };
-        Ok(Some(Value {
-            bytes,
-            content_type: self.content_type.clone(),
-        }))
+        Ok(Some(Value { bytes, content_type: self.content_type.clone() }))
     }
 
     pub fn item(&self) -> Result<Item, ClientError> {
@@ -121,11 +110,7 @@ impl InJson {
             }
             None => self.value()?.map_or(Found::Absent, Found::Value),
         };
-        Ok(Item {
-            found,
-            expires: self.expires.clone(),
-            context: self.context(),
-        })
+        Ok(Item { found, expires: self.expires.clone(), context: self.context() })
     }
 
     pub fn context(&self) -> Context {

@@ -46,11 +46,7 @@ impl Context {
     }
 
     pub(crate) fn new(token: String, etag: String, version: Option<u64>) -> Self {
-        Context {
-            token,
-            etag,
-            version,
-        }
+        Context { token, etag, version }
     }
 
     pub(crate) fn of(reply: &Reply) -> Self {
@@ -162,10 +158,7 @@ impl Item {
     pub(crate) fn of(reply: Reply) -> Result<Self, ClientError> {
         let found = match reply.status {
             StatusCode::OK => Found::Value(Value {
-                content_type: reply
-                    .header(CONTENT_TYPE.as_str())
-                    .unwrap_or_default()
-                    .to_owned(),
+                content_type: reply.header(CONTENT_TYPE.as_str()).unwrap_or_default().to_owned(),
                 bytes: reply.body.clone(),
             }),
             StatusCode::MULTIPLE_CHOICES => {
@@ -175,11 +168,7 @@ impl Item {
             _ => return Err(ClientError::Refused(reply.problem())),
         };
         let expires = reply.header(EXPIRES.as_str()).map(str::to_owned);
-        Ok(Item {
-            found,
-            expires,
-            context: Context::of(&reply),
-        })
+        Ok(Item { found, expires, context: Context::of(&reply) })
     }
 }
 
@@ -214,10 +203,8 @@ impl<'de> Deserialize<'de> for Sibling {
         let bytes = written.value.map(|text| STANDARD.decode(text)).transpose();
         let bytes = bytes.map_err(D::Error::custom)?;
         Ok(Sibling {
-            value: bytes.map(|bytes| Value {
-                bytes: bytes.into(),
-                content_type: written.content_type,
-            }),
+            value: bytes
+                .map(|bytes| Value { bytes: bytes.into(), content_type: written.content_type }),
             written_at: written.written_at,
             dot: written.dot,
         })

@@ -36,14 +36,8 @@ impl Client {
             };
             let mut message = self.build(&request)?;
             endpoint.address(&mut message, request.path())?;
-            let late = || ClientError::TimedOut {
-                endpoint: endpoint.url.clone(),
-                after: patience,
-            };
-            let broken = |source| ClientError::Broken {
-                endpoint: endpoint.url.clone(),
-                source,
-            };
+            let late = || ClientError::TimedOut { endpoint: endpoint.url.clone(), after: patience };
+            let broken = |source| ClientError::Broken { endpoint: endpoint.url.clone(), source };
             let answer = timeout(patience, sender.send_request(message)).await;
             let answer = answer.map_err(|_| late())?.map_err(broken)?;
             if !answer.status().is_success() {
@@ -72,11 +66,7 @@ impl Client {
             if !rest.is_empty() {
                 on_line(&rest);
             }
-            return Ok(Reply {
-                status: parts.status,
-                headers: parts.headers,
-                body: Bytes::new(),
-            });
+            return Ok(Reply { status: parts.status, headers: parts.headers, body: Bytes::new() });
         }
         Err(self.unreachable(refusal))
     }

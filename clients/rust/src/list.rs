@@ -59,12 +59,7 @@ impl Call<Page> {
     /// Reads the whole list, a page at a time: `parameter("limit", 1000)` sets the size of a page.
     pub fn entries(self) -> Entries {
         let (client, request) = self.into_parts();
-        Entries {
-            client,
-            request: Some(request),
-            page: Vec::new().into_iter(),
-            cursor: None,
-        }
+        Entries { client, request: Some(request), page: Vec::new().into_iter(), cursor: None }
     }
 
     /// Reverses the order: the greatest sort key comes first.

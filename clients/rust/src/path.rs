@@ -13,11 +13,8 @@ pub fn segment(bytes: &[u8]) -> String {
 
 /// The path of an item.
 pub fn item_path(table: &str, partition_key: &[u8], sort_key: Option<&[u8]>) -> String {
-    let mut path = format!(
-        "/v1/tables/{}/items/{}",
-        segment(table.as_bytes()),
-        segment(partition_key)
-    );
+    let mut path =
+        format!("/v1/tables/{}/items/{}", segment(table.as_bytes()), segment(partition_key));
     if let Some(sort_key) = sort_key {
         path.push('/');
         path.push_str(&segment(sort_key));

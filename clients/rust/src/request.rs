@@ -90,18 +90,12 @@ impl Request {
 
     /// A PUT.
     pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Request {
-            body: body.into(),
-            ..Request::new(Method::PUT, path)
-        }
+        Request { body: body.into(), ..Request::new(Method::PUT, path) }
     }
 
     /// A POST.
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
-        Request {
-            body: body.into(),
-            ..Request::new(Method::POST, path)
-        }
+        Request { body: body.into(), ..Request::new(Method::POST, path) }
     }
 
     /// A DELETE.
@@ -122,9 +116,8 @@ impl Request {
 
     /// Adds a header. A value that HTTP cannot carry is an error.
     pub fn header(mut self, name: HeaderName, value: &str) -> Result<Self, ClientError> {
-        let value = HeaderValue::from_str(value).map_err(|_| ClientError::BadHeader {
-            name: name.to_string(),
-        })?;
+        let value = HeaderValue::from_str(value)
+            .map_err(|_| ClientError::BadHeader { name: name.to_string() })?;
         self.headers.push((name, value));
         Ok(self)
     }

@@ -38,9 +38,7 @@ impl Home {
         hash.update(partition_key);
         let mut first = [0; 4];
         first.copy_from_slice(&hash.finalize()[..4]);
-        Home {
-            position: u32::from_be_bytes(first),
-        }
+        Home { position: u32::from_be_bytes(first) }
     }
 
     /// The item's partition; `partitions` is a power of two.
@@ -83,11 +81,7 @@ impl Ring {
     /// Whether it is time to ask for the ring. Only one caller gets true.
     fn is_due(&self, has_failed: bool) -> bool {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        let after = if has_failed {
-            REFRESH_AFTER_FAILURE
-        } else {
-            REFRESH
-        };
+        let after = if has_failed { REFRESH_AFTER_FAILURE } else { REFRESH };
         let is_due = asked.is_none_or(|asked| asked.elapsed() >= after);
         if is_due {
             *asked = Some(Instant::now());
@@ -119,9 +113,8 @@ fn by_endpoint(ring: &Document, names: &[Option<String>]) -> Vec<Vec<usize>> {
     let places: Vec<Option<usize>> = ring.nodes.iter().map(is_at).collect();
     let known = |owner: &usize| places.get(*owner).copied().flatten();
     let owners = ring.owners.iter();
-    let owners: Vec<Vec<usize>> = owners
-        .map(|owners| owners.iter().filter_map(known).collect())
-        .collect();
+    let owners: Vec<Vec<usize>> =
+        owners.map(|owners| owners.iter().filter_map(known).collect()).collect();
     match owners.len().is_power_of_two() {
         true => owners,
         false => Vec::new(),
@@ -194,10 +187,7 @@ impl Client {
 
 /// Whether a node, or a proxy in front of it, cannot serve requests at the moment.
 fn is_busy(reply: &Reply) -> bool {
-    matches!(
-        reply.status,
-        StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE
-    )
+    matches!(reply.status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
 }
 
 #[cfg(test)]
@@ -220,11 +210,7 @@ mod tests {
     fn owners_are_found_among_endpoints() {
         let document = Document {
             node: "c".to_owned(),
-            nodes: ["a", "b", "c"]
-                .map(|node| Named {
-                    node: node.to_owned(),
-                })
-                .into(),
+            nodes: ["a", "b", "c"].map(|node| Named { node: node.to_owned() }).into(),
             owners: vec![vec![0, 1], vec![2, 0]],
         };
         // The second endpoint gave no answer, and the client has no endpoint for b.

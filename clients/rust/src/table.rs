@@ -33,19 +33,13 @@ impl Key {
 
     /// The key of an item in a table with sort keys.
     pub fn sorted(partition: impl AsRef<[u8]>, sort: impl AsRef<[u8]>) -> Self {
-        Key {
-            partition: partition.as_ref().to_owned(),
-            sort: Some(sort.as_ref().to_owned()),
-        }
+        Key { partition: partition.as_ref().to_owned(), sort: Some(sort.as_ref().to_owned()) }
     }
 }
 
 impl<T: AsRef<[u8]>> From<T> for Key {
     fn from(partition: T) -> Self {
-        Key {
-            partition: partition.as_ref().to_owned(),
-            sort: None,
-        }
+        Key { partition: partition.as_ref().to_owned(), sort: None }
     }
 }
 
@@ -53,10 +47,7 @@ impl Client {
     /// A table. This does not check whether it exists: calls on a missing table are refused with
     /// `no_such_table`.
     pub fn table(&self, name: impl Into<String>) -> Table {
-        Table {
-            client: self.clone(),
-            name: name.into(),
-        }
+        Table { client: self.clone(), name: name.into() }
     }
 }
 

@@ -146,10 +146,7 @@ impl Transaction {
         };
         match answers.find(is_refusal) {
             // Something was busy, or not to be reached.
-            None => Refused {
-                error: ClientError::Refused(reply.problem()),
-                may_pass: true,
-            },
+            None => Refused { error: ClientError::Refused(reply.problem()), may_pass: true },
             Some((problem, part)) => Refused {
                 may_pass: problem.code == "precondition_failed"
                     && self.seen(&part.fields.table, &part.key).is_some(),
@@ -168,10 +165,7 @@ struct Refused {
 
 impl Refused {
     fn for_good(error: ClientError) -> Self {
-        Refused {
-            error,
-            may_pass: false,
-        }
+        Refused { error, may_pass: false }
     }
 }
 
@@ -198,11 +192,8 @@ impl Client {
         mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, ClientError>,
     ) -> Result<T, ClientError> {
         for runs in 1.. {
-            let mut transaction = Transaction {
-                client: self.clone(),
-                read: Vec::new(),
-                writes: Vec::new(),
-            };
+            let mut transaction =
+                Transaction { client: self.clone(), read: Vec::new(), writes: Vec::new() };
             let result = work(&mut transaction).await?;
             match transaction.commit().await {
                 Ok(()) => return Ok(result),

@@ -15,8 +15,5 @@ pub fn now() -> SystemTime {
 
 /// The present moment.
 pub fn moment() -> Moment {
-    Moment {
-        steady: Instant::now(),
-        wall: now(),
-    }
+    Moment { steady: Instant::now(), wall: now() }
 }

@@ -26,10 +26,7 @@ pub struct Audit {
 impl Audit {
     /// Records changes in this file, too.
     pub fn new(file: Option<PathBuf>) -> Self {
-        Audit {
-            file,
-            turn: Mutex::default(),
-        }
+        Audit { file, turn: Mutex::default() }
     }
 
     fn write(&self, file: &Path, line: &str) -> io::Result<()> {

@@ -67,11 +67,7 @@ impl FromStr for Site {
         };
         let authority = rest.strip_suffix('/').unwrap_or(rest);
         let (host, port) = split(authority).ok_or(SiteError)?;
-        Ok(Site {
-            is_https,
-            host,
-            port: port.unwrap_or(if is_https { 443 } else { 80 }),
-        })
+        Ok(Site { is_https, host, port: port.unwrap_or(if is_https { 443 } else { 80 }) })
     }
 }
 
@@ -130,11 +126,7 @@ pub struct Browsers {
 impl Browsers {
     /// Allows requests of these sites, for these hosts.
     pub fn new(sites: Vec<Site>, hosts: Option<Hosts>) -> Self {
-        Browsers {
-            sites,
-            hosts,
-            warned: Seldom::default(),
-        }
+        Browsers { sites, hosts, warned: Seldom::default() }
     }
 
     /// Refuses requests that a page of another site had a browser send. Returns the site if it is
@@ -162,9 +154,7 @@ impl Browsers {
         let is_same = match headers.get(FETCH_SITE) {
             Some(from) => {
                 let navigates = matches!(parts.method, Method::GET | Method::HEAD)
-                    && headers
-                        .get(FETCH_MODE)
-                        .is_some_and(|mode| mode == "navigate");
+                    && headers.get(FETCH_MODE).is_some_and(|mode| mode == "navigate");
                 from == "same-origin" || from == "none" || navigates
             }
             None => origin.is_none() || site.is_some_and(|site| is_of_host(&site, headers)),
@@ -270,10 +260,7 @@ mod tests {
 
     fn browsers() -> Browsers {
         let sites = ["https://shop.example", "http://localhost:3000"];
-        Browsers::new(
-            sites.map(|site| site.parse().expect("a site")).to_vec(),
-            None,
-        )
+        Browsers::new(sites.map(|site| site.parse().expect("a site")).to_vec(), None)
     }
 
     #[test]
@@ -284,33 +271,18 @@ mod tests {
             (vec![("sec-fetch-site", "same-origin")], true),
             (vec![("sec-fetch-site", "none")], true),
             (vec![("sec-fetch-site", "cross-site")], false),
-            (
-                vec![("sec-fetch-site", "same-site"), ("origin", "http://node")],
-                false,
-            ),
+            (vec![("sec-fetch-site", "same-site"), ("origin", "http://node")], false),
             (vec![("origin", "http://node:8101")], true),
             (vec![("origin", "HTTP://NODE:8101")], true),
             (vec![("origin", "http://node")], false),
             (vec![("origin", "null")], false),
             (vec![("origin", "https://evil.example")], false),
             (vec![("origin", "https://shop.example")], true),
-            (
-                vec![
-                    ("origin", "https://shop.example:443"),
-                    ("sec-fetch-site", "cross-site"),
-                ],
-                true,
-            ),
+            (vec![("origin", "https://shop.example:443"), ("sec-fetch-site", "cross-site")], true),
             (vec![("origin", "http://shop.example")], false),
             (vec![("origin", "http://localhost:3000")], true),
             // A link that a person follows never sends a PUT.
-            (
-                vec![
-                    ("sec-fetch-site", "cross-site"),
-                    ("sec-fetch-mode", "navigate"),
-                ],
-                false,
-            ),
+            (vec![("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")], false),
         ] {
             let mut parts = asked(&[&[host][..], &headers].concat());
             let said = RequestHeaders::by(&parts.headers);
@@ -325,10 +297,7 @@ mod tests {
 
     #[test]
     fn a_host_is_an_address_or_has_a_name_of_this_node() {
-        let hosts = Hosts {
-            names: vec!["a".into(), "kinfold.internal".into()],
-            only_warns: false,
-        };
+        let hosts = Hosts { names: vec!["a".into(), "kinfold.internal".into()], only_warns: false };
         for (host, has) in [
             ("127.0.0.1:8101", true),
             ("10.0.0.7", true),
@@ -354,19 +323,9 @@ mod tests {
     #[test]
     fn sites_are_read_as_people_write_them() {
         let site = |text: &str| text.parse::<Site>();
-        assert_eq!(
-            site("https://Shop.example/"),
-            site("https://shop.example:443")
-        );
+        assert_eq!(site("https://Shop.example/"), site("https://shop.example:443"));
         assert_ne!(site("https://shop.example"), site("http://shop.example"));
-        for wrong in [
-            "shop.example",
-            "https://",
-            "https://a/b",
-            "ftp://a",
-            "*",
-            "https://a@b",
-        ] {
+        for wrong in ["shop.example", "https://", "https://a/b", "ftp://a", "*", "https://a@b"] {
             assert_eq!(site(wrong), Err(SiteError), "{wrong}");
         }
     }

@@ -61,10 +61,7 @@ fn said<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
 
 /// Grants: a list, or a single one.
 #[derive(Deserialize)]
-#[serde(
-    untagged,
-    expecting = "allow is a list of grants, like [\"read,write:carts\"]"
-)]
+#[serde(untagged, expecting = "allow is a list of grants, like [\"read,write:carts\"]")]
 enum Allow {
     Many(Vec<String>),
     One(String),
@@ -166,22 +163,14 @@ impl Authority {
         let header = header.and_then(|header| header.to_str().ok());
         let signed = Signed {
             method: call.parts.method.as_str(),
-            path: call
-                .parts
-                .uri
-                .path_and_query()
-                .map_or("", |path| path.as_str()),
+            path: call.parts.uri.path_and_query().map_or("", |path| path.as_str()),
             body,
         };
         let secrets = call.caller.guard.secrets.as_ref();
         let secrets = secrets.ok_or_else(|| Denial::Unknown.problem())?.get();
         let nonce = signed
             .check(&secrets, now_us, header.unwrap_or_default())
-            .map_err(|error| {
-                Denial::Unknown
-                    .problem()
-                    .with_prefix(format_args!("{error}; "))
-            })?;
+            .map_err(|error| Denial::Unknown.problem().with_prefix(format_args!("{error}; ")))?;
         let mut id = KeyId([0; 10]);
         id.0.copy_from_slice(&nonce[..10]);
         Ok(Authority {
@@ -271,9 +260,7 @@ async fn all(service: &Node, call: &mut Call<'_>) -> Answer {
     }
     let authority = Authority::of(service, call, b"")?;
     let keys = catalog.keys().filter(|(_, key)| authority.governs(key));
-    let keys: Vec<Value> = keys
-        .map(|(id, key)| Value::Object(describe(id, key, now_us)))
-        .collect();
+    let keys: Vec<Value> = keys.map(|(id, key)| Value::Object(describe(id, key, now_us))).collect();
     Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
@@ -285,11 +272,7 @@ fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
     let keys = catalog.keys().map(|(id, key)| {
         let mut document = describe(id, key, now_us);
         document.insert("hash".into(), STANDARD.encode(key.hash).into());
-        document.extend(
-            key.signing
-                .as_ref()
-                .map(|it| ("signing".into(), it.to_json())),
-        );
+        document.extend(key.signing.as_ref().map(|it| ("signing".into(), it.to_json())));
         Value::Object(document)
     });
     let keys: Vec<Value> = keys.collect();
@@ -302,14 +285,9 @@ async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
     let (authority, wanted) = read(service, call).await?;
     let now_us = service.shared_us();
-    let id: KeyId = id
-        .trim()
-        .parse()
-        .map_err(|error| Problem::bad_request(format_args!("{error}")))?;
-    let hash = wanted
-        .hash
-        .as_deref()
-        .and_then(|text| STANDARD.decode(text).ok());
+    let id: KeyId =
+        id.trim().parse().map_err(|error| Problem::bad_request(format_args!("{error}")))?;
+    let hash = wanted.hash.as_deref().and_then(|text| STANDARD.decode(text).ok());
     let hash = hash.and_then(|hash| hash.try_into().ok()).ok_or_else(|| {
         Problem::bad_request(
             "hash is what GET /v1/access/keys?hashes=true gives; a POST makes a new key",
@@ -332,16 +310,9 @@ async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     };
     authority.may_give(&key)?;
     let document = describe(id, &key, now_us);
-    let change = CatalogChange::SetKey {
-        id,
-        key: Box::new(key),
-        seen: None,
-    };
+    let change = CatalogChange::SetKey { id, key: Box::new(key), seen: None };
     publish(service, call, change, timeout_ms).await?;
-    Ok(super::super::json(
-        StatusCode::CREATED,
-        &Value::Object(document),
-    ))
+    Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
 /// `GET`, `PUT`, `PATCH` and `DELETE` of `/v1/access/keys/{id}`.
@@ -404,17 +375,11 @@ async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
         limits: wanted.limits.flatten().unwrap_or(authority.limits),
         is_revoked: false,
         keeps_made: false,
-        signing: signing
-            .as_ref()
-            .map(|(secret, pads)| Sealed::new(secret, pads)),
+        signing: signing.as_ref().map(|(secret, pads)| Sealed::new(secret, pads)),
     };
     authority.may_give(&key)?;
     let mut document = describe(token.id, &key, now_us);
-    let change = CatalogChange::SetKey {
-        id: token.id,
-        key: Box::new(key),
-        seen: None,
-    };
+    let change = CatalogChange::SetKey { id: token.id, key: Box::new(key), seen: None };
     let applied = publish(service, call, change, timeout_ms).await?;
     document.insert("key".into(), token.reveal().into());
     if let Some((secret, _)) = signing {
@@ -422,10 +387,7 @@ async fn make(service: &Node, call: &mut Call<'_>) -> Answer {
         document.insert("aws_secret_access_key".into(), secret.for_aws().into());
     }
     document.insert("unconfirmed".into(), json!(applied.unconfirmed));
-    Ok(super::super::json(
-        StatusCode::CREATED,
-        &Value::Object(document),
-    ))
+    Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
 async fn change(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
@@ -454,11 +416,8 @@ async fn change(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
         authority.may_give(&key)?;
     }
     let mut document = describe(id, &key, now_us);
-    let change = CatalogChange::SetKey {
-        id,
-        key: Box::new(key),
-        seen: Some(Box::new(seen.clone())),
-    };
+    let change =
+        CatalogChange::SetKey { id, key: Box::new(key), seen: Some(Box::new(seen.clone())) };
     let applied = publish(service, call, change, timeout_ms).await?;
     document.insert("unconfirmed".into(), json!(applied.unconfirmed));
     Ok(super::super::json(StatusCode::OK, &Value::Object(document)))
@@ -511,18 +470,9 @@ mod tests {
             (json!(null), None),
         ] {
             let found = expiry(&written, now_us).expect("an end");
-            assert_eq!(
-                found,
-                after_us.map(|after_us| now_us + after_us),
-                "{written}"
-            );
+            assert_eq!(found, after_us.map(|after_us| now_us + after_us), "{written}");
         }
-        for wrong in [
-            json!(90),
-            json!("soon"),
-            json!("0s"),
-            json!("2020-01-01T00:00:00Z"),
-        ] {
+        for wrong in [json!(90), json!("soon"), json!("0s"), json!("2020-01-01T00:00:00Z")] {
             assert!(expiry(&wrong, now_us).is_err(), "{wrong}");
         }
     }

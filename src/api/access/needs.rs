@@ -44,11 +44,7 @@ impl Right {
         if caller.is_anyone() {
             return Ok(());
         }
-        let asked = Asked {
-            caller,
-            method,
-            captured,
-        };
+        let asked = Asked { caller, method, captured };
         match *self {
             Right::None => Ok(()),
             Right::Known => caller.is_known(),

@@ -50,11 +50,7 @@ impl Line {
         self.times += 1;
         let kept_out = self.times - self.told - 1;
         if self.is_old(now_ms) {
-            *self = Line {
-                since_ms: now_ms,
-                times: 1,
-                told: 1,
-            };
+            *self = Line { since_ms: now_ms, times: 1, told: 1 };
         } else if 10_u64.pow(self.times.ilog10()) == self.times {
             self.told = self.times;
         } else {
@@ -85,10 +81,7 @@ impl RefusalLog {
                 return None;
             }
         }
-        let new = Line {
-            since_ms: now_ms,
-            ..Line::default()
-        };
+        let new = Line { since_ms: now_ms, ..Line::default() };
         lines.entry((party, what)).or_insert(new).count(now_ms)
     }
 }

@@ -53,10 +53,7 @@ impl Share {
             let name = format!("the key {id}");
             (id.into(), limits, name)
         };
-        Share {
-            table: None,
-            limits: caller.limits().map(limited).into_iter().collect(),
-        }
+        Share { table: None, limits: caller.limits().map(limited).into_iter().collect() }
     }
 
     /// The limits of background work like a backup: only those of the client's key, and not those
@@ -72,9 +69,7 @@ impl Share {
     }
 
     fn wanted(&self, usage: Usage) -> impl Iterator<Item = Wanted> {
-        self.limits
-            .iter()
-            .map(move |(id, limits, _)| (*id, *limits, usage))
+        self.limits.iter().map(move |(id, limits, _)| (*id, *limits, usage))
     }
 
     /// Admits a request that uses this.
@@ -113,45 +108,27 @@ pub mod usage {
     use super::Usage;
 
     /// A read of an item of unknown size.
-    pub const READ: Usage = Usage {
-        reads: 1,
-        writes: 0,
-        bytes: 0,
-    };
+    pub const READ: Usage = Usage { reads: 1, writes: 0, bytes: 0 };
 
     /// A write of an item with this many bytes.
     pub fn of_write(bytes: usize) -> Usage {
-        Usage {
-            reads: 0,
-            writes: 1,
-            bytes: bytes as u64,
-        }
+        Usage { reads: 0, writes: 1, bytes: bytes as u64 }
     }
 
     /// What a page contains beyond the single item that it was admitted for.
     pub fn of_page(items: usize, bytes: usize) -> Usage {
-        Usage {
-            reads: (items as u64).saturating_sub(1),
-            writes: 0,
-            bytes: bytes as u64,
-        }
+        Usage { reads: (items as u64).saturating_sub(1), writes: 0, bytes: bytes as u64 }
     }
 
     /// The bytes in the answer to a read.
     pub fn of_answer(answer: &Response<Full<Bytes>>) -> Usage {
-        Usage {
-            bytes: answer.body().size_hint().exact().unwrap_or(0),
-            ..Usage::default()
-        }
+        Usage { bytes: answer.body().size_hint().exact().unwrap_or(0), ..Usage::default() }
     }
 }
 
 /// Admits a request under several shares, or refuses it without counting anything.
 pub fn admit(service: &Node, all: &[(&Share, Usage)]) -> Result<(), Problem> {
-    let wanted: Vec<Wanted> = all
-        .iter()
-        .flat_map(|(share, usage)| share.wanted(*usage))
-        .collect();
+    let wanted: Vec<Wanted> = all.iter().flat_map(|(share, usage)| share.wanted(*usage)).collect();
     if !wanted.is_empty() {
         service.admit_usage(&wanted).map_err(|(place, spent)| {
             let mut names = all.iter().flat_map(|(share, _)| &share.limits);
@@ -159,17 +136,12 @@ pub fn admit(service: &Node, all: &[(&Share, Usage)]) -> Result<(), Problem> {
             throttled(of, spent)
         })?;
     }
-    all.iter()
-        .for_each(|(share, usage)| share.count(service, *usage));
+    all.iter().for_each(|(share, usage)| share.count(service, *usage));
     Ok(())
 }
 
 fn throttled(of: &str, spent: Spent) -> Problem {
-    let Spent {
-        limit,
-        rate,
-        for_ms,
-    } = spent;
+    let Spent { limit, rate, for_ms } = spent;
     let seconds = for_ms.div_ceil(1000).max(1);
     Problem::new(
         Code::Throttled,

@@ -46,9 +46,7 @@ impl<'a> Caller<'a> {
     /// The same client, now that its signature has turned out to be that of this key.
     pub fn signed_by(&self, id: KeyId, service: &Node) -> Caller<'a> {
         let catalog = self.catalog.clone();
-        let who = catalog
-            .as_deref()
-            .map(|catalog| holder(catalog, id, || service.shared_us()));
+        let who = catalog.as_deref().map(|catalog| holder(catalog, id, || service.shared_us()));
         let caller = Caller {
             who: who.unwrap_or(Who::Nobody(Denial::Unknown)),
             shown: Some(id),
@@ -85,10 +83,7 @@ pub async fn renew(node: Weak<Node>, secrets: Shared) {
             if renewed.is_none() || renewed == seen.signing {
                 continue;
             }
-            let key = Key {
-                signing: renewed,
-                ..seen.clone()
-            };
+            let key = Key { signing: renewed, ..seen.clone() };
             let (key, seen) = (Box::new(key), Some(Box::new(seen.clone())));
             let change = CatalogChange::SetKey { id, key, seen };
             if let Err(error) = node.publish(change, SPREAD_MS).await {

@@ -45,10 +45,7 @@ impl<'a> Answer<'a> {
 
     fn strict(one: &Checked, wish: &Wish, told: &'a StrictResponse) -> Self {
         if let (Verb::Check, StrictResponse::Written { verdict, .. }) = (one.verb, told)
-            && *verdict
-                == (Verdict::Done {
-                    version: Version(0),
-                })
+            && *verdict == (Verdict::Done { version: Version(0) })
         {
             // There is no item, as the client wants it.
             let mut item = Item::default();
@@ -210,11 +207,7 @@ impl<'a> Answer<'a> {
         let mut shown = problem.as_members();
         shown.remove("type");
         shown.remove("title");
-        Answer {
-            has_failed: true,
-            has_written,
-            shown: Shown::Problem(shown),
-        }
+        Answer { has_failed: true, has_written, shown: Shown::Problem(shown) }
     }
 
     /// The answer as JSON.

@@ -255,19 +255,13 @@ fn check(
     fields.refuse_others(verb)?;
     let text = Option::as_deref;
     let partition_key = fields.partition_key()?;
-    let sort_key = in_json::bytes_of(
-        "sort_key",
-        text(&fields.sort_key),
-        text(&fields.sort_key_base64),
-    )?;
+    let sort_key =
+        in_json::bytes_of("sort_key", text(&fields.sort_key), text(&fields.sort_key_base64))?;
     path::check_partition_key(&partition_key)?;
     let scope = fields.scope(&partition_key);
     caller.may(verb.action(), scope)?;
     let tables = service.tables();
-    let table = tables
-        .get(&*fields.table)
-        .cloned()
-        .ok_or_else(|| no_such_table(service))?;
+    let table = tables.get(&*fields.table).cloned().ok_or_else(|| no_such_table(service))?;
     taking::anything(&table)?;
     if !table.definition.is_strict() && !matches!(form, Form::Batch) {
         return Err(Problem::new(
@@ -286,14 +280,10 @@ fn check(
         (Some(key), true) => path::check_sort_key(key)?,
         (None, false) => {}
         (None, true) => {
-            return Err(Problem::bad_request(
-                "the table has sort keys: sort_key is missing",
-            ));
+            return Err(Problem::bad_request("the table has sort keys: sort_key is missing"));
         }
         (Some(_), false) => {
-            return Err(Problem::bad_request(
-                "the table has no sort keys: leave sort_key out",
-            ));
+            return Err(Problem::bad_request("the table has no sort keys: leave sort_key out"));
         }
     }
     let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
@@ -401,26 +391,14 @@ impl Fields<'_> {
         let takes_context = matches!(verb, Verb::Put | Verb::Delete | Verb::Check);
         let given = [
             ("value", self.value.is_some(), verb == Verb::Put),
-            (
-                "value_base64",
-                self.value_base64.is_some(),
-                verb == Verb::Put,
-            ),
-            (
-                "content_type",
-                self.content_type.is_some(),
-                verb == Verb::Put,
-            ),
+            ("value_base64", self.value_base64.is_some(), verb == Verb::Put),
+            ("content_type", self.content_type.is_some(), verb == Verb::Put),
             ("context", self.context.is_some(), takes_context),
             ("if_match", self.if_match.is_some(), writes),
             ("if_none_match", self.if_none_match.is_some(), writes),
             ("body", self.body.is_some(), verb == Verb::Operation),
             ("idempotency_key", self.idempotency_key.is_some(), writes),
-            (
-                "expires",
-                self.expires.is_some(),
-                matches!(verb, Verb::Put | Verb::Operation),
-            ),
+            ("expires", self.expires.is_some(), matches!(verb, Verb::Put | Verb::Operation)),
         ];
         match given.iter().find(|(_, given, fits)| *given && !fits) {
             None => Ok(()),
@@ -502,9 +480,8 @@ impl Fields<'_> {
         key: &ItemKey,
     ) -> Result<(Ask, Option<Once>), Problem> {
         let text = Option::as_deref;
-        let context = text(&self.context)
-            .map(|context| token::of_text(key, context))
-            .transpose()?;
+        let context =
+            text(&self.context).map(|context| token::of_text(key, context)).transpose()?;
         let once = |request: &[&[u8]]| {
             let given = text(&self.idempotency_key);
             given.map(|once| once::of_text(once.as_bytes(), key, request, text(&self.expires)))
@@ -516,10 +493,7 @@ impl Fields<'_> {
                 let (value, content_type) = self.put_value(table)?;
                 let once = once(&[b"PUT", content_type.as_bytes(), &value]);
                 let put = (value, content_type.into());
-                (
-                    edits::put(table, put, context.unwrap_or_default(), false),
-                    once,
-                )
+                (edits::put(table, put, context.unwrap_or_default(), false), once)
             }
             Verb::Operation => {
                 let operation = self.operation(table)?;
@@ -569,8 +543,6 @@ impl Problem {
             true => self,
             false => self.under(Code::BadRequest),
         };
-        problem
-            .with_prefix(format_args!("request {at}: "))
-            .with_member("request", at.into())
+        problem.with_prefix(format_args!("request {at}: ")).with_member("request", at.into())
     }
 }

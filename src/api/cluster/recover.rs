@@ -67,10 +67,7 @@ impl Endpoint {
 async fn recover(service: &Node, call: &Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["lost"])?;
     let lost = query.get("lost").unwrap_or_default().split(',');
-    let lost: Vec<&str> = lost
-        .map(str::trim)
-        .filter(|name| !name.is_empty())
-        .collect();
+    let lost: Vec<&str> = lost.map(str::trim).filter(|name| !name.is_empty()).collect();
     if lost.is_empty() {
         return Err(Problem::bad_request(format_args!(
             "lost is missing: it names the nodes that are gone for good, like ?lost=a,b"

@@ -56,18 +56,12 @@ fn words(view: &StrictView) -> Vec<String> {
         ));
     }
     let mut short = view.short.clone();
-    short
-        .partitions
-        .retain(|partition| !unusable.partitions.contains(partition));
+    short.partitions.retain(|partition| !unusable.partitions.contains(partition));
     if !short.partitions.is_empty() {
         words.push(format!(
             "strict tables: {} {} fewer copies than wanted{}",
             partitions(&short.partitions),
-            if short.partitions.len() == 1 {
-                "has"
-            } else {
-                "have"
-            },
+            if short.partitions.len() == 1 { "has" } else { "have" },
             nodes(&short, "being filled")
         ));
     }
@@ -85,10 +79,7 @@ fn nodes(lacking: &Lacking, empty: &str) -> String {
         })
     };
     let away = named(&lacking.away, "missing");
-    let all: Vec<String> = away
-        .into_iter()
-        .chain(named(&lacking.empty, empty))
-        .collect();
+    let all: Vec<String> = away.into_iter().chain(named(&lacking.empty, empty)).collect();
     match all.is_empty() {
         true => String::new(),
         false => format!(": {}", all.join(", ")),
@@ -99,10 +90,9 @@ fn nodes(lacking: &Lacking, empty: &str) -> String {
 pub fn recovered(anew: &[u32]) -> String {
     match anew.is_empty() {
         true => "strict tables had lost no majority, and lack nothing".to_owned(),
-        false => format!(
-            "strict tables go on; their last writes may be missing in {}",
-            partitions(anew)
-        ),
+        false => {
+            format!("strict tables go on; their last writes may be missing in {}", partitions(anew))
+        }
     }
 }
 
@@ -116,11 +106,7 @@ fn partitions(of: &[u32]) -> String {
     });
     let listed: Vec<String> = listed.collect();
     let more: usize = runs.iter().skip(LISTED_RUNS).map(|run| run.len()).sum();
-    let noun = if of.len() == 1 {
-        "partition"
-    } else {
-        "partitions"
-    };
+    let noun = if of.len() == 1 { "partition" } else { "partitions" };
     match more {
         0 => format!("{noun} {}", listed.join(", ")),
         more => format!("{noun} {} and {more} more", listed.join(", ")),
@@ -133,11 +119,7 @@ mod tests {
 
     fn lacking(partitions: &[u32], away: &[&str], empty: &[&str]) -> Lacking {
         let names = |nodes: &[&str]| nodes.iter().map(|node| Arc::from(*node)).collect();
-        Lacking {
-            partitions: partitions.to_vec(),
-            away: names(away),
-            empty: names(empty),
-        }
+        Lacking { partitions: partitions.to_vec(), away: names(away), empty: names(empty) }
     }
 
     #[test]

@@ -33,9 +33,7 @@ pub fn keys(body: &[Piece]) -> Option<Vec<&ItemKey>> {
         Piece::State(key, _) => Some(key),
         _ => None,
     });
-    named
-        .collect::<Option<Vec<_>>>()
-        .filter(|keys| !keys.is_empty())
+    named.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
 }
 
 /// Reads these items. Their keys have no table id yet.
@@ -109,10 +107,8 @@ async fn strict(
 ) -> Result<Vec<Option<SiblingSet>>, Problem> {
     let ask = |key: &&ItemKey| {
         let (_, partition_key, sort_key) = key.parts();
-        let sort_keys = SortKeys {
-            prefix: sort_key.unwrap_or_default().to_vec(),
-            ..SortKeys::default()
-        };
+        let sort_keys =
+            SortKeys { prefix: sort_key.unwrap_or_default().to_vec(), ..SortKeys::default() };
         StrictItem {
             partition: service.partition(&table.name, &partition_key),
             key: ItemKey::new(table.id, &partition_key, None),

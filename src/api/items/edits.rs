@@ -26,30 +26,15 @@ pub fn put(
     representation: bool,
 ) -> Ask {
     match table.is_edited() {
-        true => Ask::Edit(Edit {
-            body: value,
-            is_whole: true,
-            client,
-            is_brief: !representation,
-        }),
-        false => Ask::Put {
-            client,
-            value,
-            content_type,
-            representation,
-        },
+        true => Ask::Edit(Edit { body: value, is_whole: true, client, is_brief: !representation }),
+        false => Ask::Put { client, value, content_type, representation },
     }
 }
 
 /// What an operation asks of a table. Without a context it is about the item as the node finds it.
 pub fn operation(table: &Table, operation: Bytes, client: Option<Context>, is_brief: bool) -> Ask {
     match client.filter(|_| table.is_edited()) {
-        Some(client) => Ask::Edit(Edit {
-            body: operation,
-            is_whole: false,
-            client,
-            is_brief,
-        }),
+        Some(client) => Ask::Edit(Edit { body: operation, is_whole: false, client, is_brief }),
         None => Ask::Operate { operation },
     }
 }

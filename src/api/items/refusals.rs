@@ -28,11 +28,7 @@ pub fn refuse_preconditions(
 }
 
 pub fn refuse_conditional_write(said: RequestHeaders, request: &HeaderMap) -> Result<(), Problem> {
-    refuse_preconditions(
-        said,
-        request,
-        &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE],
-    )
+    refuse_preconditions(said, request, &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE])
 }
 
 /// Refuses headers that change the meaning of the bytes and would not be stored.

@@ -29,9 +29,7 @@ impl From<AdminError> for Problem {
             AdminError::Change(C::NoSuchKey) => Code::NoSuchKey,
             AdminError::Change(C::KeyExists) => Code::KeyExists,
             AdminError::Change(C::TooManyKeys) => Code::TooManyKeys,
-            AdminError::Unmet {
-                may_be_taken: true, ..
-            } => Code::QuorumUnmetOfWrite,
+            AdminError::Unmet { may_be_taken: true, .. } => Code::QuorumUnmetOfWrite,
             AdminError::Unmet { .. } => Code::QuorumUnmet,
             AdminError::Name(refused) if refused.may_be_taken() => Code::QuorumUnmetOfWrite,
             AdminError::Name(NameRefused::Unmet { .. } | NameRefused::Unheard(_)) => {
@@ -55,9 +53,7 @@ impl From<AdminError> for Problem {
             AdminError::Change(C::InUse { tables, .. }) => {
                 problem.with_member("tables", json!(tables))
             }
-            AdminError::Unmet {
-                may_be_taken: true, ..
-            } => problem.perhaps_stored(),
+            AdminError::Unmet { may_be_taken: true, .. } => problem.perhaps_stored(),
             AdminError::Name(refused) if refused.may_be_taken() => problem.perhaps_stored(),
             _ => problem,
         }

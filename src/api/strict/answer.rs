@@ -137,11 +137,7 @@ pub fn to_write(
             }
             Ok(response)
         }
-        Verdict::Operated {
-            version,
-            value,
-            content_type,
-        } => {
+        Verdict::Operated { version, value, content_type } => {
             let shown = target.may_read(call).then_some((value, content_type));
             Ok(written(target, version, is_there, shown))
         }
@@ -192,17 +188,10 @@ fn not_operated(why: &str, is_wrong: bool) -> Problem {
 /// What a client is told of an operation whose item it may not read.
 pub fn without_view(told: NodeResponse) -> NodeResponse {
     match told {
-        NodeResponse::Written {
-            verdict: Verdict::Operated { version, .. },
-            ..
-        } => NodeResponse::Written {
-            verdict: Verdict::Done { version },
-            present: None,
-        },
-        NodeResponse::Written { verdict, .. } => NodeResponse::Written {
-            verdict,
-            present: None,
-        },
+        NodeResponse::Written { verdict: Verdict::Operated { version, .. }, .. } => {
+            NodeResponse::Written { verdict: Verdict::Done { version }, present: None }
+        }
+        NodeResponse::Written { verdict, .. } => NodeResponse::Written { verdict, present: None },
         told => told,
     }
 }
@@ -238,16 +227,11 @@ pub fn in_batch<'a>(
     match verdict {
         Verdict::Done { version } => {
             let made = present.as_ref();
-            written(
-                *version,
-                made.map(|item| (&item.value, &*item.content_type)),
-            )
+            written(*version, made.map(|item| (&item.value, &*item.content_type)))
         }
-        Verdict::Operated {
-            version,
-            value,
-            content_type,
-        } => written(*version, Some((value, &**content_type))),
+        Verdict::Operated { version, value, content_type } => {
+            written(*version, Some((value, &**content_type)))
+        }
         Verdict::NotOperated { why, is_wrong } => Err(not_operated(why, *is_wrong)),
         Verdict::NotFound => Err(nothing()),
         Verdict::Unmet { version } => {

@@ -59,10 +59,7 @@ pub struct Wish {
 
 impl Default for Wish {
     fn default() -> Self {
-        Wish {
-            condition: Condition::None,
-            is_weak: false,
-        }
+        Wish { condition: Condition::None, is_weak: false }
     }
 }
 
@@ -81,10 +78,7 @@ impl<'a> Given<'a> {
         let (said, headers) = (call.said, &parts.headers);
         let seen = token::of_request(said, headers, key)?;
         if !said.has(RequestHeaders::PRECONDITION) {
-            return Ok(Given {
-                seen,
-                ..Given::default()
-            });
+            return Ok(Given { seen, ..Given::default() });
         }
         refuse_dates(headers)?;
         Ok(Given {
@@ -105,10 +99,7 @@ impl Wish {
     /// What a write of this item wants.
     pub fn new(given: &Given<'_>, key: &ItemKey) -> Result<Self, Problem> {
         let seen = given.seen.as_ref().map(of_context).transpose()?;
-        let mut wish = Wish {
-            condition: seen.unwrap_or(Condition::None),
-            is_weak: false,
-        };
+        let mut wish = Wish { condition: seen.unwrap_or(Condition::None), is_weak: false };
         if let Some(matching) = Matching::new(&given.if_match, key)? {
             wish.is_weak = matching.is_weak;
             wish.condition = both(wish.condition, matching.condition());
@@ -245,9 +236,7 @@ impl<'a> Tag<'a> {
 
     /// The first member, and what follows it. A quoted tag may have commas.
     fn first(text: &'a [u8]) -> Option<(Self, &'a [u8])> {
-        let begin = text
-            .iter()
-            .position(|byte| !matches!(byte, b' ' | b'\t' | b','))?;
+        let begin = text.iter().position(|byte| !matches!(byte, b' ' | b'\t' | b','))?;
         let text = &text[begin..];
         let (is_weak, quoted) = match text.strip_prefix(b"W/") {
             Some(rest) if rest.starts_with(b"\"") => (true, rest),
@@ -281,13 +270,8 @@ mod tests {
             let values: Vec<&[u8]> = values.iter().map(|value| value.as_bytes()).collect();
             Tag::all(&values)
         };
-        let expected = [
-            Tag::Strong(b"\"a,b\""),
-            Tag::Weak,
-            Tag::Bare(b"d"),
-            Tag::Any,
-            Tag::Strong(b"\"\""),
-        ];
+        let expected =
+            [Tag::Strong(b"\"a,b\""), Tag::Weak, Tag::Bare(b"d"), Tag::Any, Tag::Strong(b"\"\"")];
         assert_eq!(tags(&["\"a,b\" , W/\"c\",d", "*", ",, \"\""]), expected);
         assert!(tags(&["", " , "]).is_empty());
         assert_eq!(tags(&["\"open"]), [Tag::Bare(b"\"open")]);
@@ -302,14 +286,7 @@ mod tests {
         assert_eq!(EntityTag::version_in(&key(b"a"), text), version);
         assert_eq!(EntityTag::version_in(&key(b"a"), &text[1..33]), version);
         assert_eq!(EntityTag::version_in(&key(b"b"), text), None);
-        for other in [
-            &b"\"\""[..],
-            b"",
-            b"\"1\"",
-            &text[1..],
-            &text[..32],
-            "é".as_bytes(),
-        ] {
+        for other in [&b"\"\""[..], b"", b"\"1\"", &text[1..], &text[..32], "é".as_bytes()] {
             assert_eq!(EntityTag::version_in(&key(b"a"), other), None);
         }
     }
@@ -324,10 +301,7 @@ mod tests {
             assert_eq!(of_context(&context(version)).ok(), Some(condition));
         }
         let mut other = context(Some(Version(77)));
-        let actor = Actor {
-            node: NodeId(7),
-            epoch: Epoch(7),
-        };
+        let actor = Actor { node: NodeId(7), epoch: Epoch(7) };
         other.add(Dot { actor, counter: 1 }, 7);
         assert!(of_context(&other).is_err());
     }

@@ -25,18 +25,14 @@ pub fn represent(service: &Node, target: &Target<'_>, told: NodeResponse) -> Res
     let (copies, _) = service.strict_copies();
     let ring = service.ring_view(&target.table.name, &target.partition_key);
     let nodes = ring.into_iter().flat_map(|ring| ring.preference);
-    let nodes = nodes
-        .take(copies as usize)
-        .map(|place| place.node.to_string());
+    let nodes = nodes.take(copies as usize).map(|place| place.node.to_string());
     let nodes: Vec<String> = nodes.collect();
     let (item, problem) = match told {
         NodeResponse::Item(Some(item)) => (Some(item), None),
         NodeResponse::Refused(refusal) => (None, Some(Problem::from(refusal))),
         _ => (None, Some(absent())),
     };
-    let refusal = problem
-        .map(|problem| problem.document())
-        .unwrap_or_default();
+    let refusal = problem.map(|problem| problem.document()).unwrap_or_default();
     let is_refused = refusal["code"] != "not_found" && !refusal.is_null();
     let answered = leader.as_deref().filter(|_| !is_refused);
     let mut document = json!({
@@ -111,10 +107,7 @@ fn story(nodes: &[String], leader: Option<&str>, item: Option<&Item>, refusal: &
             let ends = item.ends_us.and_then(end);
             let ends = ends.map_or_else(String::new, |ends| format!(", and ends at {ends}"));
             let written = rfc3339(item.written_us);
-            format!(
-                "it has version {}, was written at {written}{ends}",
-                item.version.0
-            )
+            format!("it has version {}, was written at {written}{ends}", item.version.0)
         }
     };
     format!("The item is on {who}. {led}: {is}.")

@@ -116,27 +116,12 @@ fn ask(
     timeout_ms: u64,
 ) -> impl Future<Output = NodeResponse> + use<> {
     let partition = service.partition(&target.table.name, &target.partition_key);
-    let item = StrictItem {
-        partition,
-        key: target.key.clone(),
-        ask,
-        attempt,
-        timeout_ms,
-    };
+    let item = StrictItem { partition, key: target.key.clone(), ask, attempt, timeout_ms };
     service.strict(item)
 }
 
 async fn get(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut Pass<'_>) -> Answer {
-    let known = [
-        "r",
-        "w",
-        "quorum",
-        "timeout_ms",
-        "stale",
-        "siblings",
-        "explain",
-        "wait",
-    ];
+    let known = ["r", "w", "quorum", "timeout_ms", "stale", "siblings", "explain", "wait"];
     let query = Query::parse(call.parts.uri.query(), &known)?;
     check_quorum(|name| query.get(name))?;
     refuse_siblings(&query)?;
@@ -227,9 +212,8 @@ async fn put(
     let written = Said::of_request(service, call, &target.key, expires)?;
     let (parts, said) = (call.parts, call.said);
     taking::values(&target.table)?;
-    let content_type: Arc<str> = headers::request_content_type(&parts.headers)?
-        .unwrap_or(headers::OCTET_STREAM)
-        .into();
+    let content_type: Arc<str> =
+        headers::request_content_type(&parts.headers)?.unwrap_or(headers::OCTET_STREAM).into();
     refuse_partial_content(said, &parts.headers)?;
     pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
     let value = Box::pin(call.body.read(target.limit_bytes())).await?;

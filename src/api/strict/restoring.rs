@@ -30,9 +30,7 @@ pub async fn restore(
         }
         let key = ItemKey::new(table.id, &partition_key, sort_key.as_deref());
         let ask = match set.is_empty() {
-            true => Ask::Delete {
-                condition: Condition::None,
-            },
+            true => Ask::Delete { condition: Condition::None },
             false => ask_to_restore(service, table, &key, set, keeps_version).await?,
         };
         asked.push(StrictItem {
@@ -45,10 +43,7 @@ pub async fn restore(
     }
     for told in service.stricts(asked).await {
         match told {
-            Response::Written {
-                verdict: Verdict::Done { .. } | Verdict::NotFound,
-                ..
-            } => {}
+            Response::Written { verdict: Verdict::Done { .. } | Verdict::NotFound, .. } => {}
             Response::Refused(refusal) => return Err(refusal.into()),
             other => {
                 tracing::error!(?other, "an item of a backup was answered by something else");

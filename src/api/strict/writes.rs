@@ -80,11 +80,7 @@ impl<'a> Said<'a> {
             Ends::Never if self.expires.is_none() => Ends::Unchanged,
             ends => ends,
         };
-        let ask = Ask::Operate {
-            operation,
-            ends,
-            condition: self.wish.condition.clone(),
-        };
+        let ask = Ask::Operate { operation, ends, condition: self.wish.condition.clone() };
         Ok(self.write(ask, attempt))
     }
 
@@ -103,19 +99,14 @@ impl<'a> Said<'a> {
     }
 
     fn write(self, ask: Ask, attempt: Option<Attempt>) -> Write {
-        Write {
-            ask,
-            attempt,
-            wish: self.wish,
-        }
+        Write { ask, attempt, wish: self.wish }
     }
 
     fn attempt(&self, item: &ItemKey, request: &[&[u8]]) -> Result<Option<Attempt>, Problem> {
         let wish = self.wish.bytes();
         let expires = self.expires.map(|(text, _)| text.as_bytes());
         let request = request.iter().copied().chain([&wish[..]]).chain(expires);
-        self.sent
-            .attempt(item, self.key, &request.collect::<Vec<_>>())
+        self.sent.attempt(item, self.key, &request.collect::<Vec<_>>())
     }
 
     /// When the item ends that is written.

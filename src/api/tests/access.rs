@@ -22,11 +22,7 @@ fn secrets() -> Secrets {
 }
 
 fn guard(mode: Mode) -> Guard {
-    Guard {
-        mode,
-        secrets: Some(Shared::new(secrets())),
-        ..Guard::default()
-    }
+    Guard { mode, secrets: Some(Shared::new(secrets())), ..Guard::default() }
 }
 
 impl Server {
@@ -36,11 +32,7 @@ impl Server {
             Value::Null => String::new(),
             body => body.to_string(),
         };
-        let signed = Signed {
-            method: method.as_str(),
-            path,
-            body: body.as_bytes(),
-        };
+        let signed = Signed { method: method.as_str(), path, body: body.as_bytes() };
         let header = signed.sign(&secrets(), self.world.nodes[0].shared_us(), &[nonce; 16]);
         let headers = [("authorization", header.as_str())];
         self.send(method, path, &headers, body).await
@@ -95,9 +87,7 @@ async fn every_route_is_opened_by_its_action_and_no_other() {
     for (template, methods) in document["paths"].as_object().expect("paths") {
         let methods = methods.as_object().expect("methods").keys();
         for method in methods.filter(|method| *method != "parameters") {
-            let path = template
-                .replace("{table}", "raw")
-                .replace("{name}", "lines");
+            let path = template.replace("{table}", "raw").replace("{name}", "lines");
             let path = path.replace(['{', '}'], "x");
             let verb: Method = method.to_uppercase().parse().expect("a method");
             let opens = opens(template, method);
@@ -133,9 +123,7 @@ async fn whoever_is_unknown_learns_nothing() {
     let other_id = format!("kf_{}{}", "a".repeat(16), &key[19..]);
     let other_secret = format!("{}{}", &key[..20], "a".repeat(52));
     for wrong in [&other_id, &other_secret, "kf_", "nonsense"] {
-        let reply = server
-            .with_key(Method::GET, "/v1/tables/raw/items/a", wrong, "")
-            .await;
+        let reply = server.with_key(Method::GET, "/v1/tables/raw/items/a", wrong, "").await;
         said.push(reply.problem(401, "unauthenticated"));
     }
     said.dedup();
@@ -183,16 +171,11 @@ async fn a_key_is_made_used_changed_and_revoked() {
     let all = server.with_key(Method::GET, KEYS, &admin, "").await;
     assert_eq!(all.json()["keys"].as_array().map(Vec::len), Some(2));
     let text = String::from_utf8_lossy(&all.body).into_owned();
-    assert!(
-        !text.contains(&key[20..]) && !text.contains("hash"),
-        "{text}"
-    );
+    assert!(!text.contains(&key[20..]) && !text.contains("hash"), "{text}");
 
     let path = format!("{KEYS}/{id}");
     let change = |body: &'static str| server.with_key(Method::PATCH, &path, &admin, body);
-    change(r#"{"allow": ["define:raw"]}"#)
-        .await
-        .problem(403, "forbidden");
+    change(r#"{"allow": ["define:raw"]}"#).await.problem(403, "forbidden");
     change(r#"{"allow": []}"#).await.problem(400, "bad_request");
     change(r#"{"alow": []}"#).await.problem(400, "bad_request");
     assert_eq!(change(r#"{"allow": ["write:raw"]}"#).await.status, 200);
@@ -218,9 +201,7 @@ async fn a_key_is_made_used_changed_and_revoked() {
 #[tokio::test]
 async fn nobody_gives_more_than_they_have() {
     let server = serve_guarded(guard(Mode::Enforce)).await;
-    let tenant = server
-        .key(1, &["read,write,grant:raw/t1", "read:folded"])
-        .await;
+    let tenant = server.key(1, &["read,write,grant:raw/t1", "read:folded"]).await;
     let make = |allow: &str| {
         let body = json!({"name": "x", "allow": [allow]}).to_string();
         let (server, tenant) = (&server, &tenant);
@@ -290,9 +271,7 @@ async fn a_signature_makes_one_key_and_opens_nothing_else() {
     let detail = detail.problem(401, "unauthenticated");
     assert!(detail.contains("kinfold access init"), "{detail}");
     let closed = serve_guarded(guard(Mode::Enforce)).await;
-    let reply = closed
-        .signed(Method::GET, "/v1/tables", &Value::Null, 1)
-        .await;
+    let reply = closed.signed(Method::GET, "/v1/tables", &Value::Null, 1).await;
     reply.problem(401, "unauthenticated");
 }
 
@@ -303,15 +282,11 @@ async fn a_prefix_opens_its_items_and_no_list() {
     let put = |path: &'static str| server.with_key(Method::PUT, path, &key, "1");
     assert_eq!(put("/v1/tables/sorted/items/t1/a").await.status, 204);
     assert_eq!(put("/v1/tables/sorted/items/%741%2F/a").await.status, 204);
-    put("/v1/tables/sorted/items/t2/a")
-        .await
-        .problem(403, "forbidden");
+    put("/v1/tables/sorted/items/t2/a").await.problem(403, "forbidden");
     let get = |path: &'static str| server.with_key(Method::GET, path, &key, "");
     let list = get("/v1/tables/sorted/items/t1").await;
     assert_eq!(list.json()["items"].as_array().map(Vec::len), Some(1));
-    get("/v1/tables/sorted/items")
-        .await
-        .problem(403, "forbidden");
+    get("/v1/tables/sorted/items").await.problem(403, "forbidden");
     // A batch needs all its grants, or none of it is done.
     let batch = |keys: [&str; 2]| {
         let put = |key: &str| json!({"put": {"table": "sorted", "partition_key": key, "sort_key": "b", "value": 1}});
@@ -327,9 +302,7 @@ async fn a_prefix_opens_its_items_and_no_list() {
         let reply = server.with_key(Method::POST, "/v1/batch", &key, &body);
         reply.await.problem(status, code);
     }
-    get("/v1/tables/sorted/items/t1/b")
-        .await
-        .problem(404, "not_found");
+    get("/v1/tables/sorted/items/t1/b").await.problem(404, "not_found");
     assert_eq!(batch(["t1", "t1/"]).await.status, 200);
     assert_eq!(get("/v1/tables/sorted/items/t1/b").await.status, 200);
 }
@@ -349,10 +322,7 @@ async fn whoever_may_not_read_is_shown_nothing_of_what_a_write_came_to() {
         assert!(reply.has("kinfold-context"));
         assert_eq!(reply.body.is_empty(), status == 204);
         let shown = format!("Bearer {key}");
-        let wishes = [
-            ("authorization", shown.as_str()),
-            ("prefer", "return=representation"),
-        ];
+        let wishes = [("authorization", shown.as_str()), ("prefer", "return=representation")];
         let reply = server.put("/v1/tables/raw/items/a", &wishes, "x").await;
         assert_eq!(reply.status, status, "{reply:?}");
         let body = batch.to_string();
@@ -368,14 +338,8 @@ async fn warnings_serve_and_count() {
     let key = server.key(1, &["read:raw"]).await;
     server.write("/v1/tables/raw/items/a", "x").await;
     let item = "/v1/tables/raw/items/a";
-    assert_eq!(
-        server.with_key(Method::PUT, item, &key, "y").await.status,
-        204
-    );
-    assert_eq!(
-        server.with_key(Method::GET, item, &key, "").await.status,
-        300
-    );
+    assert_eq!(server.with_key(Method::PUT, item, &key, "y").await.status, 204);
+    assert_eq!(server.with_key(Method::GET, item, &key, "").await.status, 300);
     let metrics = server.get("/metrics").await;
     let metrics = String::from_utf8_lossy(&metrics.body).into_owned();
     for counted in [
@@ -390,15 +354,10 @@ async fn warnings_serve_and_count() {
 #[tokio::test]
 async fn pages_of_other_sites_need_to_be_named() {
     let sites = vec!["https://shop.example".parse().expect("a site")];
-    let hosts = Hosts {
-        names: vec!["test".into()],
-        only_warns: false,
-    };
-    let server = serve_guarded(Guard {
-        browsers: Browsers::new(sites, Some(hosts)),
-        ..Guard::default()
-    })
-    .await;
+    let hosts = Hosts { names: vec!["test".into()], only_warns: false };
+    let server =
+        serve_guarded(Guard { browsers: Browsers::new(sites, Some(hosts)), ..Guard::default() })
+            .await;
     let item = "/v1/tables/raw/items/a";
     let from = |origin: &'static str| [("origin", origin), ("sec-fetch-site", "cross-site")];
     let evil = server.put(item, &from("https://evil.example"), "x").await;
@@ -406,10 +365,7 @@ async fn pages_of_other_sites_need_to_be_named() {
     assert!(!evil.has("access-control-allow-origin"));
     let shop = server.put(item, &from("https://shop.example"), "x").await;
     assert_eq!(shop.status, 204);
-    assert_eq!(
-        shop.header("access-control-allow-origin"),
-        "https://shop.example"
-    );
+    assert_eq!(shop.header("access-control-allow-origin"), "https://shop.example");
     assert_eq!(shop.header("vary"), "Origin");
     let exposed = shop.header("access-control-expose-headers");
     assert!(exposed.contains("kinfold-context") && exposed.contains("etag"));
@@ -422,28 +378,18 @@ async fn pages_of_other_sites_need_to_be_named() {
     };
     let allowed = preflight("https://shop.example").await;
     assert_eq!(allowed.status, 204);
-    assert!(
-        allowed
-            .header("access-control-allow-methods")
-            .contains("PUT")
-    );
+    assert!(allowed.header("access-control-allow-methods").contains("PUT"));
     let headers = allowed.header("access-control-allow-headers");
     assert!(headers.contains("authorization"));
-    preflight("https://evil.example")
-        .await
-        .problem(403, "cross_site");
+    preflight("https://evil.example").await.problem(403, "cross_site");
     assert_eq!(server.get(item).await.status, 200);
     // A site may have given this name the address of this machine.
     let stream = tokio::net::TcpStream::connect(server.address).await;
     let mut stream = stream.expect("it listens");
     let request = b"GET /v1/tables HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
-    tokio::io::AsyncWriteExt::write_all(&mut stream, request)
-        .await
-        .expect("sent");
+    tokio::io::AsyncWriteExt::write_all(&mut stream, request).await.expect("sent");
     let mut answer = String::new();
-    tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answer)
-        .await
-        .expect("an answer");
+    tokio::io::AsyncReadExt::read_to_string(&mut stream, &mut answer).await.expect("an answer");
     assert!(answer.starts_with("HTTP/1.1 421 "), "{answer}");
     assert!(answer.contains("hosts in the [access] section"), "{answer}");
 }
@@ -455,10 +401,7 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
     let path = "/v1/tables/raw";
     let limits = r#"{"limits": {"reads_per_second": 1, "writes_per_second": "2"}}"#;
     let set = server.with_key(Method::PATCH, path, &admin, limits).await;
-    assert_eq!(
-        set.json()["limits"],
-        json!({"reads_per_second": 1, "writes_per_second": 2})
-    );
+    assert_eq!(set.json()["limits"], json!({"reads_per_second": 1, "writes_per_second": 2}));
     let get = || server.with_key(Method::GET, "/v1/tables/raw/items/a", &admin, "");
     for _ in 0..10 {
         assert_eq!(get().await.status, 404);
@@ -468,16 +411,11 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
     // A client that does not wait by itself is delayed.
     assert!(u128::from(begun.elapsed_ns()) >= THROTTLED_PAUSE.as_nanos());
     let detail = over.problem(429, "throttled");
-    assert!(
-        detail.contains("reads_per_second of the table raw is 1"),
-        "{detail}"
-    );
+    assert!(detail.contains("reads_per_second of the table raw is 1"), "{detail}");
     assert_eq!(over.header("retry-after"), "1");
     assert_eq!(over.json()["limit"], "reads_per_second");
     // Other tables, and writes, are not affected.
-    let other = server
-        .with_key(Method::GET, "/v1/tables/folded/items/a", &admin, "")
-        .await;
+    let other = server.with_key(Method::GET, "/v1/tables/folded/items/a", &admin, "").await;
     assert_eq!(other.status, 404);
     // A batch is admitted as a whole, or none of it is done.
     let put = |key: &str| json!({"put": {"table": "raw", "partition_key": key, "value": 1}});
@@ -485,11 +423,7 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
         let keys: Vec<Value> = (0..count).map(|key| put(&format!("k{key}"))).collect();
         let body = json!({ "requests": keys }).to_string();
         let (server, admin) = (&server, &admin);
-        async move {
-            server
-                .with_key(Method::POST, "/v1/batch", admin, &body)
-                .await
-        }
+        async move { server.with_key(Method::POST, "/v1/batch", admin, &body).await }
     };
     assert_eq!(batch(15).await.status, 200);
     let detail = batch(6).await.problem(429, "throttled");
@@ -498,26 +432,16 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
 
     // A key has limits of its own, and cannot give higher ones.
     let body = r#"{"name": "x", "allow": ["read,write,grant:folded"], "limits": {"bytes_per_second": 10}}"#;
-    let made = server
-        .with_key(Method::POST, KEYS, &admin, body)
-        .await
-        .json();
+    let made = server.with_key(Method::POST, KEYS, &admin, body).await.json();
     let key = made["key"].as_str().expect("a key");
     let item = "/v1/tables/folded/items/b";
     let value = "x".repeat(200);
     // A full bucket accepts a request that is larger than itself, and then has a debt.
-    assert_eq!(
-        server.with_key(Method::PUT, item, key, &value).await.status,
-        204
-    );
+    assert_eq!(server.with_key(Method::PUT, item, key, &value).await.status, 204);
     let over = server.with_key(Method::PUT, item, key, "y").await;
     let detail = over.problem(429, "throttled");
     assert!(detail.contains("bytes_per_second of the key"), "{detail}");
-    for (limits, status) in [
-        ("{}", 403),
-        (r#"{"bytes_per_second": 11}"#, 403),
-        ("null", 201),
-    ] {
+    for (limits, status) in [("{}", 403), (r#"{"bytes_per_second": 11}"#, 403), ("null", 201)] {
         let body = format!(r#"{{"name": "y", "allow": ["read:folded"], "limits": {limits}}}"#);
         let reply = server.with_key(Method::POST, KEYS, key, &body).await;
         assert_eq!(reply.status, status, "{limits}: {reply:?}");
@@ -533,10 +457,7 @@ async fn no_client_reads_past_a_tables_limits_as_upkeep() {
     let limits = r#"{"limits": {"reads_per_second": 1}}"#;
     let set = server.with_key(Method::PATCH, "/v1/tables/raw", &admin, limits);
     assert_eq!(set.await.status, 200);
-    let lists = [
-        "/v1/tables/raw/items?background=true",
-        "/v1/tables/raw/copies",
-    ];
+    let lists = ["/v1/tables/raw/items?background=true", "/v1/tables/raw/copies"];
     // Ten seconds' worth has been saved up, and backups leave it to clients.
     for _ in 0..6 {
         for path in lists {
@@ -564,10 +485,7 @@ async fn a_key_of_a_backup_works_in_another_cluster() {
     let path = format!("{KEYS}?hashes=true");
     let refused = server.with_key(Method::GET, &path, &shop, "").await;
     refused.problem(403, "forbidden");
-    let kept = server
-        .with_key(Method::GET, &path, &backup, "")
-        .await
-        .json();
+    let kept = server.with_key(Method::GET, &path, &backup, "").await.json();
     let keys = kept["keys"].as_array().expect("keys");
     let kept = keys
         .iter()
@@ -585,9 +503,7 @@ async fn a_key_of_a_backup_works_in_another_cluster() {
     let path = format!("{KEYS}/{}", kept["id"].as_str().expect("an id"));
     // Only a client that could have given the key may restore it.
     let weak = other.key(3, &["define,write:*"]).await;
-    let refused = other
-        .with_key(Method::PUT, &path, &weak, &body.to_string())
-        .await;
+    let refused = other.with_key(Method::PUT, &path, &weak, &body.to_string()).await;
     refused.problem(403, "forbidden");
     let made = other.signed(Method::PUT, &path, &body, 4).await;
     assert_eq!(made.status, 201, "{made:?}");

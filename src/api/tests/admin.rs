@@ -12,9 +12,7 @@ async fn tables_are_made_changed_shown_and_ended() {
     let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
     let path = "/v1/tables/carts";
     let body = r#"{"n": 3, "r": 2, "w": "all", "reconciler": "lines", "max_value_bytes": "1MiB", "quorum": "strict"}"#;
-    let reply = server
-        .put(path, &[("content-type", "application/json")], body)
-        .await;
+    let reply = server.put(path, &[("content-type", "application/json")], body).await;
     assert_eq!(reply.status, 201, "{reply:?}");
     let Value::Object(said) = json!({
         "name": "carts", "n": 3, "r": 2, "w": "all", "reconciler": "lines",
@@ -36,16 +34,8 @@ async fn tables_are_made_changed_shown_and_ended() {
     document.as_object_mut().unwrap().remove("folds_with");
     assert_eq!(document, expected);
     let list = server.get("/v1/tables").await.json();
-    let names: Vec<_> = list["tables"]
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|one| &one["name"])
-        .collect();
-    assert_eq!(
-        names,
-        ["carts", "counters", "few", "folded", "raw", "sorted"]
-    );
+    let names: Vec<_> = list["tables"].as_array().unwrap().iter().map(|one| &one["name"]).collect();
+    assert_eq!(names, ["carts", "counters", "few", "folded", "raw", "sorted"]);
     assert_eq!(list["tables"][0], expected);
 
     // A PUT of the shown definition changes nothing.
@@ -55,17 +45,9 @@ async fn tables_are_made_changed_shown_and_ended() {
     // This is a change; the warning counts the present members.
     let reply = server.put(path, &[], r#"{"n": 4, "r": 1}"#).await;
     assert_eq!(reply.status, 200);
-    assert!(
-        reply.json()["warnings"][0]
-            .as_str()
-            .unwrap()
-            .contains("3 members")
-    );
+    assert!(reply.json()["warnings"][0].as_str().unwrap().contains("3 members"));
     assert_eq!(server.get(path).await.json().get("warnings"), None);
-    assert_eq!(
-        server.world.definition("carts").unwrap().r,
-        QuorumSize::Count(1)
-    );
+    assert_eq!(server.world.definition("carts").unwrap().r, QuorumSize::Count(1));
 
     let detail = server.delete(path, &[]).await.problem(400, "bad_request");
     assert!(detail.contains("confirm=carts"), "{detail}");
@@ -92,10 +74,7 @@ async fn definitions_are_checked() {
         (r#"{"sort_keys": "yes"}"#, "sort_keys"),
         (r#"{"warnings": []}"#, "warnings"),
     ] {
-        let detail = server
-            .put("/v1/tables/t", &[], body)
-            .await
-            .problem(422, "invalid_table");
+        let detail = server.put("/v1/tables/t", &[], body).await.problem(422, "invalid_table");
         assert!(detail.contains(names), "{body}: {detail}");
     }
     let foreign = Digest::of(b"sum");
@@ -103,22 +82,15 @@ async fn definitions_are_checked() {
     let reply = server.put("/v1/tables/t", &[], body.to_string()).await;
     reply.problem(422, "invalid_table");
     for body in ["", "{", "[]", "3"] {
-        server
-            .put("/v1/tables/t", &[], body)
-            .await
-            .problem(400, "bad_request");
+        server.put("/v1/tables/t", &[], body).await.problem(400, "bad_request");
     }
     for name in ["a%20b", "%FF", "..%2f", &"x".repeat(129)] {
         let reply = server.put(&format!("/v1/tables/{name}"), &[], "{}").await;
         reply.problem(422, "invalid_table");
     }
-    let reply = server
-        .put("/v1/tables/raw", &[], r#"{"sort_keys": true}"#)
-        .await;
+    let reply = server.put("/v1/tables/raw", &[], r#"{"sort_keys": true}"#).await;
     reply.problem(422, "invalid_table");
-    let reply = server
-        .put("/v1/tables/t", &[("content-type", "text/html")], "{}")
-        .await;
+    let reply = server.put("/v1/tables/t", &[("content-type", "text/html")], "{}").await;
     reply.problem(415, "unsupported_media_type");
     let reply = server.put("/v1/tables/t", &[], vec![b' '; 70_000]).await;
     reply.problem(413, "too_large");
@@ -138,10 +110,7 @@ async fn a_patch_changes_what_it_names() {
     let path = "/v1/tables/counters";
     let before = server.world.definition("counters").unwrap();
     assert_eq!(patch(path, r#"{"n": 2}"#).await.status, 200);
-    let after = TableDefinition {
-        n: 2,
-        ..before.clone()
-    };
+    let after = TableDefinition { n: 2, ..before.clone() };
     assert_eq!(server.world.definition("counters"), Some(after));
     // A PATCH with a saved GET changes nothing, whatever editor saved it.
     let shown = server.get(path).await.body;
@@ -172,14 +141,8 @@ async fn what_would_make_items_unreadable_has_to_be_confirmed() {
 
     let before = server.world.definition("counters");
     for body in [r#"{"w": 1}"#, r#"{"reconciler": "lines"}"#] {
-        let detail = server
-            .put(path, &[], body)
-            .await
-            .problem(409, "needs_confirm");
-        assert!(
-            detail.contains("?confirm=counters") && detail.contains("PATCH"),
-            "{detail}"
-        );
+        let detail = server.put(path, &[], body).await.problem(409, "needs_confirm");
+        assert!(detail.contains("?confirm=counters") && detail.contains("PATCH"), "{detail}");
         let reply = server.put(&format!("{path}?confirm=raw"), &[], body).await;
         reply.problem(409, "needs_confirm");
     }
@@ -199,17 +162,9 @@ async fn what_would_make_items_unreadable_has_to_be_confirmed() {
 #[tokio::test]
 async fn changes_that_may_surprise_come_with_a_warning() {
     let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
-    let warnings = |reply: &Reply| {
-        reply.json()["warnings"]
-            .as_array()
-            .cloned()
-            .unwrap_or_default()
-    };
-    let patch = async |body: &'static str| {
-        server
-            .send(Method::PATCH, "/v1/tables/raw", &[], body)
-            .await
-    };
+    let warnings = |reply: &Reply| reply.json()["warnings"].as_array().cloned().unwrap_or_default();
+    let patch =
+        async |body: &'static str| server.send(Method::PATCH, "/v1/tables/raw", &[], body).await;
     let one = patch(r#"{"n": 2, "r": 2}"#).await;
     // There are no items that would have to move.
     assert_eq!(warnings(&one).len(), 1, "{one:?}");
@@ -218,16 +173,10 @@ async fn changes_that_may_surprise_come_with_a_warning() {
     server.write("/v1/tables/raw/items/k", "x").await;
     let two = patch(r#"{"n": 3}"#).await;
     let text = warnings(&two)[0].to_string();
-    assert!(
-        text.contains("n goes from 2 to 3") && text.contains("reads may miss"),
-        "{text}"
-    );
+    assert!(text.contains("n goes from 2 to 3") && text.contains("reads may miss"), "{text}");
     let many = server.put("/v1/tables/t", &[], r#"{"n": 9, "r": 1}"#).await;
     let text = json!(warnings(&many)).to_string();
-    assert!(
-        text.contains("w needs 5 nodes and there is 3: writes are refused"),
-        "{text}"
-    );
+    assert!(text.contains("w needs 5 nodes and there is 3: writes are refused"), "{text}");
     assert!(!text.contains("reads are refused"), "{text}");
     let whole = server.put("/v1/tables/t", &[], r#"{"n": 3}"#).await;
     let text = json!(warnings(&whole)).to_string();
@@ -252,19 +201,14 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
     assert_eq!(server.put(path, &[], "\0asm one").await.status, 200);
     let untold = [("content-type", "application/x-www-form-urlencoded")];
     assert_eq!(server.put(path, &untold, "\0asm two").await.status, 201);
-    server
-        .put("/v1/tables/t", &[], r#"{"reconciler": "mine"}"#)
-        .await;
+    server.put("/v1/tables/t", &[], r#"{"reconciler": "mine"}"#).await;
 
     let shown = server.get(path).await.json();
     assert_eq!(shown["name"], "mine");
     assert_eq!(shown["digest"], Digest::of(b"\0asm two").to_string());
     assert_eq!(shown["tables"], json!(["t"]));
     assert_eq!(shown["versions"].as_array().unwrap().len(), 2);
-    assert_eq!(
-        (&shown["folds"], &shown["failures"]),
-        (&json!(9), &json!(3))
-    );
+    assert_eq!((&shown["folds"], &shown["failures"]), (&json!(9), &json!(3)));
     let list = server.get("/v1/reconcilers").await.json();
     assert_eq!(list["reconcilers"][1], shown);
 
@@ -279,9 +223,7 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
     reply.problem(503, "not_ready");
 
     let rollback = format!("{path}/rollback");
-    let reply = server
-        .post(&rollback, json!({"digest": first}).to_string())
-        .await;
+    let reply = server.post(&rollback, json!({"digest": first}).to_string()).await;
     assert_eq!(reply.status, 200, "{reply:?}");
     assert_eq!(reply.json()["digest"], first);
     assert_eq!(server.get_with(path, &accept).await.body, "\0asm one");
@@ -307,25 +249,13 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
     assert_eq!(history[4]["digest"], first);
     assert_eq!(shown["previous"], second);
     let version = &shown["versions"][1];
-    assert_eq!(
-        (&version["current"], &version["pinned_by"]),
-        (&json!(false), &json!([]))
-    );
+    assert_eq!((&version["current"], &version["pinned_by"]), (&json!(false), &json!([])));
     for body in [r#"{"digest": "x"}"#, r#"{"digest": 3}"#] {
-        server
-            .post(&rollback, body)
-            .await
-            .problem(400, "bad_request");
+        server.post(&rollback, body).await.problem(400, "bad_request");
     }
     let extra = json!({"digest": first, "now": true}).to_string();
-    server
-        .post(&rollback, extra)
-        .await
-        .problem(400, "bad_request");
-    server
-        .get("/v1/reconcilers/none")
-        .await
-        .problem(404, "no_such_reconciler");
+    server.post(&rollback, extra).await.problem(400, "bad_request");
+    server.get("/v1/reconcilers/none").await.problem(404, "no_such_reconciler");
 
     let detail = server.delete(path, &[]).await.problem(400, "bad_request");
     assert!(detail.contains("confirm=mine"), "{detail}");
@@ -345,38 +275,24 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
 async fn modules_are_refused_with_the_reason() {
     let server = serve().await;
     let path = "/v1/reconcilers/mine";
-    server
-        .put(path, &[], "not wasm")
-        .await
-        .problem(422, "invalid_module");
-    server
-        .put(path, &[], "")
-        .await
-        .problem(422, "invalid_module");
+    server.put(path, &[], "not wasm").await.problem(422, "invalid_module");
+    server.put(path, &[], "").await.problem(422, "invalid_module");
     for name in ["none", "a%20b"] {
-        let reply = server
-            .put(&format!("/v1/reconcilers/{name}"), &[], "\0asm")
-            .await;
+        let reply = server.put(&format!("/v1/reconcilers/{name}"), &[], "\0asm").await;
         reply.problem(422, "invalid_module");
     }
-    let reply = server
-        .put(path, &[("content-type", "application/json")], "\0asm")
-        .await;
+    let reply = server.put(path, &[("content-type", "application/json")], "\0asm").await;
     reply.problem(415, "unsupported_media_type");
     let reply = server.put(path, &[], "\0asm unlawful").await;
     reply.problem(422, "law_violated");
     assert_eq!(reply.json()["counterexample"]["law"], "order-free");
-    let reply = server
-        .put(&format!("{path}?accept=anything"), &[], "\0asm")
-        .await;
+    let reply = server.put(&format!("{path}?accept=anything"), &[], "\0asm").await;
     reply.problem(400, "bad_request");
     let reply = server.put(path, &[], vec![0; (8 << 20) + 1]).await;
     reply.problem(413, "too_large");
     server.get(path).await.problem(404, "no_such_reconciler");
 
-    let reply = server
-        .put(&format!("{path}?accept=unlawful"), &[], "\0asm unlawful")
-        .await;
+    let reply = server.put(&format!("{path}?accept=unlawful"), &[], "\0asm unlawful").await;
     assert_eq!(reply.status, 201);
     assert_eq!(reply.json()["laws"]["verdict"], "unlawful");
     assert_eq!(server.get(path).await.json()["laws"]["law"], "order-free");
@@ -426,14 +342,8 @@ async fn the_cluster_and_the_ring_are_shown() {
     let place = json!({"node": "a", "address": "a:8101", "up": true, "primary": true});
     let places = ring["preference_list"].as_array().unwrap();
     assert!(places.len() == 2 && places.contains(&place), "{places:?}");
-    server
-        .get("/v1/cluster/ring/none/k")
-        .await
-        .problem(404, "no_such_table");
-    server
-        .get("/v1/cluster/ring/raw/")
-        .await
-        .problem(400, "bad_request");
+    server.get("/v1/cluster/ring/none/k").await.problem(404, "no_such_table");
+    server.get("/v1/cluster/ring/raw/").await.problem(400, "bad_request");
 }
 
 #[tokio::test]
@@ -444,10 +354,7 @@ async fn operators_see_how_a_node_is() {
     let reply = server.post("/healthz", "").await;
     reply.problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD");
-    server
-        .get("/metrics?name=x")
-        .await
-        .problem(400, "bad_request");
+    server.get("/metrics?name=x").await.problem(400, "bad_request");
 
     server.write("/v1/tables/raw/items/k", "x").await;
     server.get("/v1/tables/raw/items/k").await;
@@ -462,11 +369,7 @@ async fn operators_see_how_a_node_is() {
     let head = server.send(Method::HEAD, "/readyz", &[], "").await;
     assert_eq!((head.status.as_u16(), head.body.len()), (503, 0));
     let metrics = server.get("/metrics").await;
-    assert!(
-        metrics
-            .header("content-type")
-            .starts_with("application/openmetrics-text")
-    );
+    assert!(metrics.header("content-type").starts_with("application/openmetrics-text"));
     let text = String::from_utf8(metrics.body.to_vec()).unwrap();
     for line in [
         r#"kinfold_requests_total{kind="put",status="204",code=""} 1"#,
@@ -476,19 +379,10 @@ async fn operators_see_how_a_node_is() {
     ] {
         assert!(text.lines().any(|shown| shown == line), "{line}\n{text}");
     }
-    let plain = server
-        .get_with("/metrics", &[("accept", "text/plain")])
-        .await;
-    assert!(
-        plain
-            .header("content-type")
-            .starts_with("text/plain; version=0.0.4")
-    );
+    let plain = server.get_with("/metrics", &[("accept", "text/plain")]).await;
+    assert!(plain.header("content-type").starts_with("text/plain; version=0.0.4"));
     let text = String::from_utf8(plain.body.to_vec()).unwrap();
-    assert!(
-        text.contains("# TYPE kinfold_requests_total counter\n"),
-        "{text}"
-    );
+    assert!(text.contains("# TYPE kinfold_requests_total counter\n"), "{text}");
     let openapi = server.get("/openapi.json").await.json();
     assert_eq!(openapi["openapi"], "3.1.0");
 }
@@ -531,17 +425,11 @@ async fn members_leave_and_are_removed_or_it_is_said_why_not() {
     let reply = server.post("/v1/cluster/leave", "").await;
     assert_eq!(reply.status, 202);
     let told = reply.json();
-    assert_eq!(
-        (&told["node"], &told["status"]),
-        (&json!("a"), &json!("leaving"))
-    );
+    assert_eq!((&told["node"], &told["status"]), (&json!("a"), &json!("leaving")));
     let warnings = told["warnings"].as_array().unwrap();
     assert_eq!(warnings.len(), 1, "quorums can be met: {told}");
     let warning = warnings[0].to_string();
-    assert!(
-        warning.contains("2 nodes stay") && warning.contains("counters, few"),
-        "{warning}"
-    );
+    assert!(warning.contains("2 nodes stay") && warning.contains("counters, few"), "{warning}");
 
     let alone = serve().await;
     let reply = alone.post("/v1/cluster/leave", "").await;

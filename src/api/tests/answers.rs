@@ -13,31 +13,13 @@ async fn caches_are_told_what_to_keep() {
     assert_eq!(fresh.header("cache-control"), "no-cache");
     let known = [("if-none-match", fresh.header("etag"))];
     let same = server.get_with(ITEM, &known).await;
-    assert_eq!(
-        (same.status.as_u16(), same.header("cache-control")),
-        (304, "no-cache")
-    );
-    for path in [
-        "/v1/tables/raw/items/none",
-        "/v1/tables",
-        "/healthz",
-        "/nowhere",
-    ] {
-        assert_eq!(
-            server.get(path).await.header("cache-control"),
-            "no-store",
-            "{path}"
-        );
+    assert_eq!((same.status.as_u16(), same.header("cache-control")), (304, "no-cache"));
+    for path in ["/v1/tables/raw/items/none", "/v1/tables", "/healthz", "/nowhere"] {
+        assert_eq!(server.get(path).await.header("cache-control"), "no-store", "{path}");
     }
-    assert_eq!(
-        server.put(ITEM, &[], "y").await.header("cache-control"),
-        "no-store"
-    );
+    assert_eq!(server.put(ITEM, &[], "y").await.header("cache-control"), "no-store");
     let siblings = server.get(ITEM).await;
-    assert_eq!(
-        (siblings.status.as_u16(), siblings.header("cache-control")),
-        (300, "no-store")
-    );
+    assert_eq!((siblings.status.as_u16(), siblings.header("cache-control")), (300, "no-store"));
 }
 
 /// Values, lists and errors contain texts that any client may have stored or sent.
@@ -48,16 +30,10 @@ async fn what_people_stored_is_no_page_of_the_node() {
     let html = [("content-type", "text/html")];
     server.put(ITEM, &html, page).await;
     let stored = server.get(ITEM).await;
-    assert_eq!(
-        (stored.header("content-type"), &*stored.body),
-        ("text/html", page.as_bytes())
-    );
+    assert_eq!((stored.header("content-type"), &*stored.body), ("text/html", page.as_bytes()));
     let shown = [("prefer", "return=representation"), html[0]];
     let written = server.put("/v1/tables/raw/items/shown", &shown, page).await;
-    assert_eq!(
-        (written.status.as_u16(), &*written.body),
-        (200, page.as_bytes())
-    );
+    assert_eq!((written.status.as_u16(), &*written.body), (200, page.as_bytes()));
     let mut answers = vec![stored, written];
     server.put(ITEM, &html, "<b>beside it</b>").await;
     for (path, status) in [
@@ -82,11 +58,7 @@ async fn what_people_stored_is_no_page_of_the_node() {
             let is_confined = policy.contains("sandbox") && !policy.contains("allow-");
             assert!(is_confined, "{answer:?}");
         }
-        assert_eq!(
-            answer.header("x-content-type-options"),
-            "nosniff",
-            "{answer:?}"
-        );
+        assert_eq!(answer.header("x-content-type-options"), "nosniff", "{answer:?}");
     }
     let console = server.get("/console").await;
     let policy = console.header("content-security-policy");
@@ -102,16 +74,9 @@ async fn a_misspelt_header_is_pointed_out() {
     assert!(reply.header("kinfold-warning").contains("Kinfold-Context"));
     // Some clients send the headers of answers back, which has no effect.
     let echoed = [("kinfold-siblings", "1"), ("kinfold-context", &token)];
-    assert!(
-        !server
-            .put(ITEM, &echoed, "three")
-            .await
-            .has("kinfold-warning")
-    );
+    assert!(!server.put(ITEM, &echoed, "three").await.has("kinfold-warning"));
     // Peers send headers of their own.
-    let peer = server
-        .get_with("/internal/v1/peer", &[("kinfold-node", "b")])
-        .await;
+    let peer = server.get_with("/internal/v1/peer", &[("kinfold-node", "b")]).await;
     assert!(peer.body == "peer" && !peer.has("kinfold-warning"));
 }
 

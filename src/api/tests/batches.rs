@@ -28,12 +28,8 @@ async fn a_batch_reads_and_writes_across_tables() {
     let reply = server.post("/v1/batch", body).await;
     assert_eq!(reply.status, 200, "{reply:?}");
     let answers = reply.json()["answers"].clone();
-    let statuses: Vec<u64> = answers
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|one| one["status"].as_u64().unwrap())
-        .collect();
+    let statuses: Vec<u64> =
+        answers.as_array().unwrap().iter().map(|one| one["status"].as_u64().unwrap()).collect();
     assert_eq!(statuses, [204, 204, 204, 204, 200, 404, 404]);
     assert_eq!(answers[4]["value"], "1");
     assert_eq!(answers[5]["code"], "not_found");
@@ -51,10 +47,7 @@ async fn a_batch_reads_and_writes_across_tables() {
         ("application/octet-stream", &[0, 1][..])
     );
     let text = server.get("/v1/tables/sorted/items/a/1").await;
-    assert_eq!(
-        (text.header("content-type"), &text.body[..]),
-        ("text/plain", &b"text"[..])
-    );
+    assert_eq!((text.header("content-type"), &text.body[..]), ("text/plain", &b"text"[..]));
 
     let context = answers[0]["context"].clone();
     let again = send(
@@ -67,14 +60,8 @@ async fn a_batch_reads_and_writes_across_tables() {
     .await
     .json();
     let got = &again["answers"][0];
-    assert_eq!(
-        (&got["value"], &got["context"]),
-        (&json!({"n": 1.1}), &context)
-    );
-    assert_eq!(
-        (&got["etag"], &got["partition_key"]),
-        (&json!(one.header("etag")), &json!("a"))
-    );
+    assert_eq!((&got["value"], &got["context"]), (&json!({"n": 1.1}), &context));
+    assert_eq!((&got["etag"], &got["partition_key"]), (&json!(one.header("etag")), &json!("a")));
     assert!(got["written_at"].is_string(), "{got}");
     assert_eq!(again["answers"][1]["status"], 204);
 }
@@ -84,17 +71,10 @@ async fn siblings_are_no_failure() {
     let server = serve().await;
     server.write("/v1/tables/raw/items/a", "one").await;
     server.write("/v1/tables/raw/items/a", "two").await;
-    let reply = send(
-        &server,
-        json!([{"get": {"table": "raw", "partition_key": "a"}}]),
-    )
-    .await;
+    let reply = send(&server, json!([{"get": {"table": "raw", "partition_key": "a"}}])).await;
     assert_eq!(reply.status, 200);
     let answer = &reply.json()["answers"][0];
-    assert_eq!(
-        (&answer["status"], &answer["siblings"]),
-        (&json!(300), &json!(2))
-    );
+    assert_eq!((&answer["status"], &answer["siblings"]), (&json!(300), &json!(2)));
     assert_eq!(answer["conflict"].as_array().unwrap().len(), 2);
 }
 
@@ -112,10 +92,7 @@ async fn what_fails_alone_makes_the_batch_incomplete() {
     .await;
     reply.problem(409, "batch_incomplete");
     let told = reply.json();
-    assert_eq!(
-        (&told["failed"], &told["stored"]),
-        (&json!(2), &json!("maybe"))
-    );
+    assert_eq!((&told["failed"], &told["stored"]), (&json!(2), &json!("maybe")));
     let [first, second, third] = &told["answers"].as_array().unwrap()[..] else {
         panic!("{told}");
     };
@@ -137,14 +114,8 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
     let context = server.write("/v1/tables/raw/items/other", "x").await;
     let long = "x".repeat(1001);
     for (wrong, code) in [
-        (
-            json!({"put": {"table": "none", "partition_key": "a", "value": 1}}),
-            "bad_request",
-        ),
-        (
-            json!({"put": {"table": "raw", "partition_key": "a"}}),
-            "bad_request",
-        ),
+        (json!({"put": {"table": "none", "partition_key": "a", "value": 1}}), "bad_request"),
+        (json!({"put": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (
             json!({"put": {"table": "raw", "partition_key": "a", "value": 1, "value_base64": "AA=="}}),
             "bad_request",
@@ -161,10 +132,7 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
             json!({"put": {"table": "raw", "partition_key": "a", "value": 1, "w": 4}}),
             "invalid_quorum",
         ),
-        (
-            json!({"put": {"table": "raw", "partition_key": "a", "value": long}}),
-            "bad_request",
-        ),
+        (json!({"put": {"table": "raw", "partition_key": "a", "value": long}}), "bad_request"),
         (
             json!({"put": {"table": "raw", "partition_key": "a", "value": {}, "content_type": "text/plain"}}),
             "bad_request",
@@ -173,42 +141,18 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
             json!({"put": {"table": "raw", "partition_key": "a", "value_base64": "not base64!"}}),
             "bad_request",
         ),
-        (
-            json!({"put": {"table": "counters", "partition_key": "a", "value": 1}}),
-            "bad_request",
-        ),
-        (
-            json!({"put": {"table": "sorted", "partition_key": "a", "value": 1}}),
-            "bad_request",
-        ),
+        (json!({"put": {"table": "counters", "partition_key": "a", "value": 1}}), "bad_request"),
+        (json!({"put": {"table": "sorted", "partition_key": "a", "value": 1}}), "bad_request"),
         (
             json!({"put": {"table": "raw", "partition_key": "a", "sort_key": "b", "value": 1}}),
             "bad_request",
         ),
-        (
-            json!({"put": {"table": "raw", "partition_key": "", "value": 1}}),
-            "bad_request",
-        ),
-        (
-            json!({"put": {"table": "raw", "partition_key": "fine", "value": 2}}),
-            "bad_request",
-        ),
-        (
-            json!({"get": {"table": "raw", "partition_key": "a", "value": 1}}),
-            "bad_request",
-        ),
-        (
-            json!({"operation": {"table": "raw", "partition_key": "a", "body": 1}}),
-            "bad_request",
-        ),
-        (
-            json!({"operation": {"table": "counters", "partition_key": "a"}}),
-            "bad_request",
-        ),
-        (
-            json!({"frobnicate": {"table": "raw", "partition_key": "a"}}),
-            "bad_request",
-        ),
+        (json!({"put": {"table": "raw", "partition_key": "", "value": 1}}), "bad_request"),
+        (json!({"put": {"table": "raw", "partition_key": "fine", "value": 2}}), "bad_request"),
+        (json!({"get": {"table": "raw", "partition_key": "a", "value": 1}}), "bad_request"),
+        (json!({"operation": {"table": "raw", "partition_key": "a", "body": 1}}), "bad_request"),
+        (json!({"operation": {"table": "counters", "partition_key": "a"}}), "bad_request"),
+        (json!({"frobnicate": {"table": "raw", "partition_key": "a"}}), "bad_request"),
         (json!(7), "bad_request"),
     ] {
         let reply = send(&server, json!([fine, wrong])).await;
@@ -221,22 +165,10 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
     for whole in [json!([]), json!({}), json!(many)] {
         send(&server, whole).await.problem(400, "bad_request");
     }
-    for body in [
-        "",
-        "[]",
-        "{\"request\": []}",
-        "{\"requests\": [1",
-        "{\"requests\": null}",
-    ] {
-        server
-            .post("/v1/batch", body)
-            .await
-            .problem(400, "bad_request");
+    for body in ["", "[]", "{\"request\": []}", "{\"requests\": [1", "{\"requests\": null}"] {
+        server.post("/v1/batch", body).await.problem(400, "bad_request");
     }
-    server
-        .get("/v1/batch")
-        .await
-        .problem(405, "method_not_allowed");
+    server.get("/v1/batch").await.problem(405, "method_not_allowed");
 }
 
 #[tokio::test]
@@ -255,11 +187,7 @@ async fn bodies_are_taken_as_people_send_them() {
     };
     for (key, path, body) in [
         ('\u{e9}', "%C3%A9", text('\u{e9}').into_bytes()),
-        (
-            '\u{e8}',
-            "%C3%A8",
-            [b"\xef\xbb\xbf", text('\u{e8}').as_bytes()].concat(),
-        ),
+        ('\u{e8}', "%C3%A8", [b"\xef\xbb\xbf", text('\u{e8}').as_bytes()].concat()),
         ('\u{ea}', "%C3%AA", utf16(&text('\u{ea}'))),
     ] {
         let reply = server.post("/v1/batch", Bytes::from(body)).await;
@@ -269,10 +197,7 @@ async fn bodies_are_taken_as_people_send_them() {
     }
     let text = text('\u{e9}');
     let latin: Vec<u8> = text.chars().map(|letter| letter as u8).collect();
-    let detail = server
-        .post("/v1/batch", Bytes::from(latin))
-        .await
-        .problem(400, "bad_request");
+    let detail = server.post("/v1/batch", Bytes::from(latin)).await.problem(400, "bad_request");
     assert!(detail.contains("UTF-8"), "{detail}");
 }
 
@@ -303,10 +228,7 @@ async fn a_key_makes_it_one_write_alone_and_in_a_batch() {
     let server = serve().await;
     let put = json!([{"put": {"table": "raw", "partition_key": "a", "value": 1, "idempotency_key": "k"}}]);
     assert_eq!(send(&server, put).await.status, 200);
-    let headers = [
-        ("content-type", "application/json"),
-        ("idempotency-key", "\"k\""),
-    ];
+    let headers = [("content-type", "application/json"), ("idempotency-key", "\"k\"")];
     let item = "/v1/tables/raw/items/a";
     server.put(item, &headers, "1").await;
     assert_eq!(server.get(item).await.header("kinfold-siblings"), "1");
@@ -321,10 +243,7 @@ async fn a_batch_says_whether_anything_of_it_may_be_stored() {
     let wrong = json!({"operation": {"table": "counters", "partition_key": "a", "body": "?"}});
     for (requests, stored) in [
         (json!([wrong]), "no"),
-        (
-            json!([{"get": {"table": "raw", "partition_key": "a"}}, wrong]),
-            "no",
-        ),
+        (json!([{"get": {"table": "raw", "partition_key": "a"}}, wrong]), "no"),
         (json!([put, wrong]), "maybe"),
     ] {
         let reply = send(&server, requests.clone()).await;
@@ -342,9 +261,7 @@ async fn headers_that_say_what_a_batch_cannot_keep_are_refused() {
         (("content-encoding", "gzip"), 415),
         (("content-encoding", "identity"), 200),
     ] {
-        let reply = server
-            .send(Method::POST, "/v1/batch", &[header], body)
-            .await;
+        let reply = server.send(Method::POST, "/v1/batch", &[header], body).await;
         assert_eq!(reply.status, status, "{header:?}: {reply:?}");
     }
 }

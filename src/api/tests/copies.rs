@@ -26,17 +26,12 @@ fn pieces(reply: &Reply) -> Vec<Piece> {
 
 fn document(pieces: &[Piece]) -> Vec<u8> {
     let mut document = Vec::new();
-    pieces
-        .iter()
-        .cloned()
-        .for_each(|piece| copies::write(piece, &mut document));
+    pieces.iter().cloned().for_each(|piece| copies::write(piece, &mut document));
     document
 }
 
 async fn send(server: &Server, method: Method, path: &str, body: Vec<u8>) -> Reply {
-    server
-        .send(method, path, &[("content-type", MEDIA_TYPE)], body)
-        .await
+    server.send(method, path, &[("content-type", MEDIA_TYPE)], body).await
 }
 
 #[tokio::test]
@@ -45,12 +40,7 @@ async fn what_is_stored_is_read_page_by_page_or_by_its_keys() {
     server.write("/v1/tables/raw/items/a", "one").await;
     server.write("/v1/tables/raw/items/b", "two").await;
     let all = pieces(&server.get(RAW).await);
-    let [
-        Piece::Item(a, state, set),
-        Piece::Item(b, ..),
-        Piece::End(None),
-    ] = &all[..]
-    else {
+    let [Piece::Item(a, state, set), Piece::Item(b, ..), Piece::End(None)] = &all[..] else {
         panic!("{all:?}");
     };
     assert_eq!(*state, set.hash());
@@ -70,13 +60,9 @@ async fn what_is_stored_is_read_page_by_page_or_by_its_keys() {
     let found = pieces(&send(&server, Method::POST, RAW, document(&named)).await);
     assert_eq!(found, [named[0].clone(), all[1].clone(), Piece::End(None)]);
 
-    send(&server, Method::POST, RAW, b"no such thing".to_vec())
-        .await
-        .problem(400, "bad_request");
+    send(&server, Method::POST, RAW, b"no such thing".to_vec()).await.problem(400, "bad_request");
     for wrong in [Piece::End(None), Piece::Buckets(0, BTreeSet::new())] {
-        send(&server, Method::POST, RAW, document(&[wrong]))
-            .await
-            .problem(400, "bad_request");
+        send(&server, Method::POST, RAW, document(&[wrong])).await.problem(400, "bad_request");
     }
 }
 
@@ -90,33 +76,19 @@ async fn only_a_table_that_is_being_restored_takes_copies_and_nothing_else() {
 
     let json = [("content-type", "application/json")];
     let closed = json!({"restoring": "a run", "r": 1, "w": 1}).to_string();
-    assert_eq!(
-        server.put("/v1/tables/back", &json, closed).await.status,
-        201
-    );
+    assert_eq!(server.put("/v1/tables/back", &json, closed).await.status, 201);
     let back = "/v1/tables/back/items";
-    server
-        .get(&format!("{back}/a"))
-        .await
-        .problem(503, "not_ready");
+    server.get(&format!("{back}/a")).await.problem(503, "not_ready");
     server.get(back).await.problem(503, "not_ready");
-    server
-        .put(&format!("{back}/a"), &[], "x")
-        .await
-        .problem(503, "not_ready");
+    server.put(&format!("{back}/a"), &[], "x").await.problem(503, "not_ready");
     let batch = json!({"requests": [{"get": {"table": "back", "partition_key": "a"}}]});
-    server
-        .post("/v1/batch", batch.to_string())
-        .await
-        .problem(503, "not_ready");
+    server.post("/v1/batch", batch.to_string()).await.problem(503, "not_ready");
     for _ in 0..2 {
         let stored = send(&server, Method::PUT, "/v1/tables/back/copies", all.clone()).await;
         assert_eq!(stored.status, 204, "{stored:?}");
     }
     let open = json!({"restoring": null}).to_string();
-    let opened = server
-        .send(Method::PATCH, "/v1/tables/back", &json, open)
-        .await;
+    let opened = server.send(Method::PATCH, "/v1/tables/back", &json, open).await;
     assert_eq!(opened.status, 200, "{opened:?}");
     let item = server.get(&format!("{back}/a")).await;
     assert_eq!(item.status, 200);
@@ -128,9 +100,7 @@ async fn only_a_table_that_is_being_restored_takes_copies_and_nothing_else() {
 async fn a_strict_table_is_filled_from_an_eventual_one_by_one_run_at_a_time() {
     let server = serve().await;
     for (key, value) in [("a", "one"), ("b", "two")] {
-        server
-            .write(&format!("/v1/tables/raw/items/{key}"), value)
-            .await;
+        server.write(&format!("/v1/tables/raw/items/{key}"), value).await;
     }
     let all = pieces(&server.get(RAW).await);
     let firm = "/v1/tables/firm";
@@ -160,9 +130,7 @@ async fn a_strict_table_is_filled_from_an_eventual_one_by_one_run_at_a_time() {
     assert_eq!(defined.status, 200, "{defined:?}");
     let closed = server.get(&format!("{firm}/items/b")).await;
     closed.problem(503, "not_ready");
-    let open = server
-        .send(Method::PATCH, firm, &json, r#"{"restoring":null}"#)
-        .await;
+    let open = server.send(Method::PATCH, firm, &json, r#"{"restoring":null}"#).await;
     assert_eq!(open.status, 200, "{open:?}");
     assert_eq!(&*server.get(&format!("{firm}/items/b")).await.body, b"two");
     let gone = server.get(&format!("{firm}/items/a")).await;
@@ -176,26 +144,14 @@ async fn a_table_that_has_moved_says_where_writes_go() {
     server.write(item, "one").await;
     let json = [("content-type", "application/json")];
     let change = async |settings: &'static str| {
-        server
-            .send(Method::PATCH, "/v1/tables/raw", &json, settings)
-            .await
+        server.send(Method::PATCH, "/v1/tables/raw", &json, settings).await
     };
-    change(r#"{"moved_to":"raw"}"#)
-        .await
-        .problem(422, "invalid_table");
-    change(r#"{"moved_to":"no name"}"#)
-        .await
-        .problem(422, "invalid_table");
+    change(r#"{"moved_to":"raw"}"#).await.problem(422, "invalid_table");
+    change(r#"{"moved_to":"no name"}"#).await.problem(422, "invalid_table");
     let moved = change(r#"{"moved_to":"firm"}"#).await.json();
     assert_eq!(moved["unconfirmed"], json!([]), "{moved}");
     // Nor does defining it again have it take writes.
-    assert_eq!(
-        server
-            .put("/v1/tables/raw", &json, r#"{"n":1,"r":1,"w":1}"#)
-            .await
-            .status,
-        200
-    );
+    assert_eq!(server.put("/v1/tables/raw", &json, r#"{"n":1,"r":1,"w":1}"#).await.status, 200);
     let refused = server.put(item, &[], "two").await;
     refused.problem(503, "moved");
     assert_eq!(refused.json()["moved_to"], "firm");
@@ -230,9 +186,7 @@ async fn a_tables_limits_are_for_its_clients() {
     let stored = send(&server, Method::PUT, "/v1/tables/back/copies", all).await;
     assert_eq!(stored.status, 204, "{stored:?}");
     let open = json!({"restoring": null}).to_string();
-    server
-        .send(Method::PATCH, "/v1/tables/back", &json, open)
-        .await;
+    server.send(Method::PATCH, "/v1/tables/back", &json, open).await;
     for upkeep in [RAW, "/v1/tables/raw/items?background=true"] {
         assert_eq!(server.get(upkeep).await.status, 200);
     }

@@ -26,13 +26,7 @@ async fn what_is_put_is_got() {
     let head = server.send(Method::HEAD, ITEM, &[], "").await;
     assert_eq!(head.status, 200);
     assert_eq!(head.body, "");
-    for name in [
-        "content-type",
-        "kinfold-siblings",
-        "kinfold-context",
-        "etag",
-        "content-length",
-    ] {
+    for name in ["content-type", "kinfold-siblings", "kinfold-context", "etag", "content-length"] {
         assert_eq!(head.header(name), reply.header(name), "{name}");
     }
 
@@ -54,10 +48,7 @@ async fn keys_and_values_are_any_bytes() {
     assert_eq!(server.get(&path).await.body, value);
     // Both paths are spellings of the same key.
     server.write("/v1/tables/raw/items/a%2Fb", "slash").await;
-    assert_eq!(
-        server.get("/v1/tables/raw/items/%61%2fb").await.body,
-        "slash"
-    );
+    assert_eq!(server.get("/v1/tables/raw/items/%61%2fb").await.body, "slash");
     for wrong in ["%", "%zz", "%2"] {
         let reply = server.get(&format!("/v1/tables/raw/items/{wrong}")).await;
         assert!(reply.problem(400, "bad_request").contains("%25"));
@@ -69,9 +60,7 @@ async fn concurrent_writes_become_siblings_in_both_forms() {
     let server = serve().await;
     server.write(ITEM, "one").await;
     server.write(ITEM, "two\r\n--kinfold-\r\n").await;
-    let tombstone = server
-        .delete(ITEM, &[("kinfold-context", &empty_token(&server))])
-        .await;
+    let tombstone = server.delete(ITEM, &[("kinfold-context", &empty_token(&server))]).await;
     assert_eq!(tombstone.status, 204, "{tombstone:?}");
 
     let reply = server.get(ITEM).await;
@@ -83,25 +72,17 @@ async fn concurrent_writes_become_siblings_in_both_forms() {
     assert_eq!(json["context"], reply.header("kinfold-context"));
     let siblings = json["siblings"].as_array().unwrap();
     let values: Vec<_> = siblings.iter().map(|one| one["value"].clone()).collect();
-    let expected = [
-        Some(STANDARD.encode("one")),
-        Some(STANDARD.encode("two\r\n--kinfold-\r\n")),
-        None,
-    ];
+    let expected =
+        [Some(STANDARD.encode("one")), Some(STANDARD.encode("two\r\n--kinfold-\r\n")), None];
     assert_eq!(values, expected.map(|one| serde_json::json!(one)));
     assert_eq!(siblings[0]["content_type"], "text/plain");
     let told = |place: usize, key: &str| siblings[place][key].as_str().unwrap();
     assert!(told(0, "written_at").starts_with("2023-11-14T22:13:2"));
 
-    let reply = server
-        .get_with(ITEM, &[("accept", "multipart/mixed")])
-        .await;
+    let reply = server.get_with(ITEM, &[("accept", "multipart/mixed")]).await;
     assert_eq!(reply.status, 300);
-    let boundary = reply
-        .header("content-type")
-        .strip_prefix("multipart/mixed; boundary=")
-        .unwrap()
-        .to_owned();
+    let boundary =
+        reply.header("content-type").strip_prefix("multipart/mixed; boundary=").unwrap().to_owned();
     let text = String::from_utf8(reply.body.to_vec()).unwrap();
     let expected = format!(
         "--{boundary}\r\nContent-Type: text/plain\r\n\
@@ -126,9 +107,7 @@ async fn concurrent_writes_become_siblings_in_both_forms() {
 
     // A write with the token of the 300 replaces all siblings.
     let token = reply.header("kinfold-context").to_owned();
-    let reply = server
-        .put(ITEM, &[("kinfold-context", &token)], "merged")
-        .await;
+    let reply = server.put(ITEM, &[("kinfold-context", &token)], "merged").await;
     assert_eq!(reply.status, 204);
     assert_eq!(server.get(ITEM).await.body, "merged");
 }
@@ -145,20 +124,10 @@ async fn a_write_token_covers_its_own_write_only() {
     let server = serve().await;
     let mine = server.write(ITEM, "mine").await;
     server.write(ITEM, "theirs").await;
-    server
-        .put(ITEM, &[("kinfold-context", &mine)], "mine again")
-        .await;
+    server.put(ITEM, &[("kinfold-context", &mine)], "mine again").await;
     let siblings = server.get(ITEM).await.json()["siblings"].clone();
-    let values: Vec<_> = siblings
-        .as_array()
-        .unwrap()
-        .iter()
-        .map(|one| &one["value"])
-        .collect();
-    assert_eq!(
-        values,
-        [&STANDARD.encode("theirs"), &STANDARD.encode("mine again")]
-    );
+    let values: Vec<_> = siblings.as_array().unwrap().iter().map(|one| &one["value"]).collect();
+    assert_eq!(values, [&STANDARD.encode("theirs"), &STANDARD.encode("mine again")]);
 }
 
 #[tokio::test]
@@ -169,16 +138,10 @@ async fn folded_values_name_their_module_and_raw_ones_can_be_had() {
     let before = server.get(path).await;
     server.write(path, "b").await;
     let reply = server.get(path).await;
-    assert_eq!(
-        (reply.status.as_u16(), &reply.body[..]),
-        (200, &b"a\nb\n"[..])
-    );
+    assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"a\nb\n"[..]));
     assert_eq!(reply.header("kinfold-siblings"), "2");
     let digest = world::modules::built_in()[0].1.digest;
-    assert_eq!(
-        reply.header("kinfold-reconciler"),
-        format!("lines@{digest}")
-    );
+    assert_eq!(reply.header("kinfold-reconciler"), format!("lines@{digest}"));
     assert_ne!(reply.header("etag"), before.header("etag"));
 
     let raw = server.get(&format!("{path}?siblings=true")).await;
@@ -191,19 +154,13 @@ async fn folded_values_name_their_module_and_raw_ones_can_be_had() {
     server.write(ITEM, "x").await;
     let raw = server.get(&format!("{ITEM}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 1);
-    server
-        .get("/v1/tables/raw/items/absent?siblings=true")
-        .await
-        .problem(404, "not_found");
+    server.get("/v1/tables/raw/items/absent?siblings=true").await.problem(404, "not_found");
 
     server.write(path, "poison").await;
     let reply = server.get(path).await;
     assert_eq!(reply.status, 300);
     assert_eq!(reply.header("kinfold-siblings"), "3");
-    assert_eq!(
-        reply.header("kinfold-reconcile-error"),
-        "trap: unreachable at caf?"
-    );
+    assert_eq!(reply.header("kinfold-reconcile-error"), "trap: unreachable at caf?");
 }
 
 #[tokio::test]
@@ -230,22 +187,14 @@ async fn deletes_and_tombstones() {
     let raw = server.get(&format!("{ITEM}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"][0]["value"], Value::Null);
 
-    let again = server
-        .put(ITEM, &[("kinfold-context", &token)], "back")
-        .await;
+    let again = server.put(ITEM, &[("kinfold-context", &token)], "back").await;
     assert_eq!(again.status, 204);
     assert_eq!(server.get(ITEM).await.body, "back");
 
     // A deletion with a context removes only what that covers.
     let token = server.get(ITEM).await.header("kinfold-context").to_owned();
     server.write(ITEM, "unseen").await;
-    assert_eq!(
-        server
-            .delete(ITEM, &[("kinfold-context", &token)])
-            .await
-            .status,
-        204
-    );
+    assert_eq!(server.delete(ITEM, &[("kinfold-context", &token)]).await.status, 204);
     let left = server.get(&format!("{ITEM}?siblings=true")).await.json();
     assert_eq!(left["siblings"][0]["value"], STANDARD.encode("unseen"));
 }
@@ -257,39 +206,20 @@ async fn bad_and_foreign_tokens_are_refused() {
     let other = server.write("/v1/tables/raw/items/other", "x").await;
     let elsewhere = server.write("/v1/tables/folded/items/k", "x").await;
     for place in 0..token.len() {
-        let other = if token[place..].starts_with('A') {
-            "B"
-        } else {
-            "A"
-        };
+        let other = if token[place..].starts_with('A') { "B" } else { "A" };
         let mut changed = token.clone();
         changed.replace_range(place..=place, other);
-        let reply = server
-            .put(ITEM, &[("kinfold-context", &changed)], "y")
-            .await;
+        let reply = server.put(ITEM, &[("kinfold-context", &changed)], "y").await;
         reply.problem(400, "invalid_context");
     }
-    for wrong in [
-        &other,
-        &elsewhere,
-        &token[1..],
-        "",
-        "!!!",
-        &"A".repeat(70_000),
-    ] {
+    for wrong in [&other, &elsewhere, &token[1..], "", "!!!", &"A".repeat(70_000)] {
         let headers = [("kinfold-context", wrong)];
         let reply = server.put(ITEM, &headers, "y").await;
         reply.problem(400, "invalid_context");
-        server
-            .delete(ITEM, &headers)
-            .await
-            .problem(400, "invalid_context");
+        server.delete(ITEM, &headers).await.problem(400, "invalid_context");
     }
     let twice = [("kinfold-context", &*token), ("kinfold-context", &*token)];
-    server
-        .put(ITEM, &twice, "y")
-        .await
-        .problem(400, "invalid_context");
+    server.put(ITEM, &twice, "y").await.problem(400, "invalid_context");
     assert_eq!(server.get(ITEM).await.body, "x");
     // A table that is made again under the same name is another table.
     server.delete("/v1/tables/raw?confirm=raw", &[]).await;
@@ -301,10 +231,8 @@ async fn bad_and_foreign_tokens_are_refused() {
 #[tokio::test]
 async fn representation_on_request() {
     let server = serve().await;
-    let prefer = [
-        ("prefer", "respond-async, Return=\"representation\"; x=y"),
-        ("content-type", "a/b"),
-    ];
+    let prefer =
+        [("prefer", "respond-async, Return=\"representation\"; x=y"), ("content-type", "a/b")];
     let reply = server.put(ITEM, &prefer, "one").await;
     assert_eq!((reply.status.as_u16(), &reply.body[..]), (200, &b"one"[..]));
     assert_eq!(reply.header("preference-applied"), "return=representation");
@@ -320,9 +248,7 @@ async fn representation_on_request() {
     assert_eq!(server.put(ITEM, &picky, "two").await.status, 300);
     let fresh = server.put("/v1/tables/raw/items/fresh", &picky, "x").await;
     assert_eq!(fresh.status, 200);
-    let minimal = server
-        .put(ITEM, &[("prefer", "return=minimal")], "three")
-        .await;
+    let minimal = server.put(ITEM, &[("prefer", "return=minimal")], "three").await;
     assert_eq!(minimal.status, 204);
     assert!(!minimal.has("preference-applied"));
     // A successful write is never answered as "not found".
@@ -340,21 +266,13 @@ async fn entity_tags() {
     let etag = server.get(ITEM).await.header("etag").to_owned();
     for matching in [&*etag, "*", &format!("\"other\", W/{etag}")] {
         let reply = server.get_with(ITEM, &[("if-none-match", matching)]).await;
-        assert_eq!(
-            (reply.status.as_u16(), reply.body.len()),
-            (304, 0),
-            "{matching}"
-        );
+        assert_eq!((reply.status.as_u16(), reply.body.len()), (304, 0), "{matching}");
         assert_eq!(reply.header("etag"), etag);
         assert!(reply.has("kinfold-context"));
     }
-    let reply = server
-        .get_with(ITEM, &[("if-none-match", "\"other\"")])
-        .await;
+    let reply = server.get_with(ITEM, &[("if-none-match", "\"other\"")]).await;
     assert_eq!(reply.status, 200);
-    let absent = server
-        .get_with("/v1/tables/raw/items/no", &[("if-none-match", "*")])
-        .await;
+    let absent = server.get_with("/v1/tables/raw/items/no", &[("if-none-match", "*")]).await;
     absent.problem(404, "not_found");
     // Preconditions that cannot be guaranteed are refused.
     for condition in ["if-match", "if-none-match"] {
@@ -367,9 +285,7 @@ async fn entity_tags() {
     let before = server.get(path).await.header("etag").to_owned();
     let same = server.get_with(path, &[("if-none-match", &before)]).await;
     assert_eq!(same.status, 304);
-    let other = server
-        .put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type")
-        .await;
+    let other = server.put("/v1/reconcilers/sum?confirm=sum", &[], "\0asm data type").await;
     assert_eq!(other.status, 201, "{other:?}");
     let other = server.get_with(path, &[("if-none-match", &before)]).await;
     assert_eq!(other.status, 200);
@@ -406,15 +322,9 @@ async fn quorums_and_timeouts() {
         ("siblings=yes", "bad_request"),
         ("r=%zz", "bad_request"),
     ] {
-        let detail = server
-            .get(&format!("{ITEM}?{query}"))
-            .await
-            .problem(400, code);
+        let detail = server.get(&format!("{ITEM}?{query}")).await.problem(400, code);
         let name = query.split('=').next().unwrap();
-        assert!(
-            query == "r=%zz" || detail.contains(name),
-            "{query}: {detail}"
-        );
+        assert!(query == "r=%zz" || detail.contains(name), "{query}: {detail}");
     }
     // A write does not accept the parameter of reads.
     let reply = server.put(&format!("{ITEM}?siblings=true"), &[], "x").await;
@@ -440,10 +350,7 @@ async fn operations() {
     let reply = server.post(&operations, "-3").await;
     assert_eq!(reply.body, "2");
     assert_eq!(server.get(path).await.body, "2");
-    let detail = server
-        .post(&operations, "nonsense")
-        .await
-        .problem(400, "bad_operation");
+    let detail = server.post(&operations, "nonsense").await.problem(400, "bad_operation");
     assert!(detail.contains("not a whole number"), "{detail}");
 
     let reply = server.put(path, &[], "7").await;
@@ -467,19 +374,9 @@ async fn sort_keys() {
     server.write(item, "x").await;
     assert_eq!(server.get(item).await.body, "x");
     // An item may have the sort key "operations"; a POST never means it.
-    server
-        .write("/v1/tables/sorted/items/p/operations", "o")
-        .await;
-    assert_eq!(
-        server
-            .get("/v1/tables/sorted/items/p/operations")
-            .await
-            .body,
-        "o"
-    );
-    let reply = server
-        .post("/v1/tables/sorted/items/p/operations", "{}")
-        .await;
+    server.write("/v1/tables/sorted/items/p/operations", "o").await;
+    assert_eq!(server.get("/v1/tables/sorted/items/p/operations").await.body, "o");
+    let reply = server.post("/v1/tables/sorted/items/p/operations", "{}").await;
     reply.problem(400, "bad_request");
     let reply = server.post(&format!("{item}/operations"), "{}").await;
     reply.problem(405, "method_not_allowed");
@@ -490,11 +387,9 @@ async fn sort_keys() {
     server.put(path, &[], "x").await.problem(400, "bad_request");
     let path = "/v1/tables/sorted/items/p/";
     server.get(path).await.problem(400, "bad_request");
-    for path in [
-        "/v1/tables/sorted/items/p/s/t",
-        "/v1/tables/raw/items/a/b",
-        "/v1/tables/raw/items/a/",
-    ] {
+    for path in
+        ["/v1/tables/sorted/items/p/s/t", "/v1/tables/raw/items/a/b", "/v1/tables/raw/items/a/"]
+    {
         let detail = server.get(path).await.problem(400, "bad_request");
         assert!(detail.contains("%2F"), "{detail}");
     }
@@ -530,20 +425,14 @@ async fn a_write_that_was_sent_twice_reads_as_one_value() {
     }
     // Bytes of another type are another value.
     server.write(ITEM, "same").await;
-    server
-        .put(ITEM, &[("content-type", "text/csv")], "same")
-        .await;
+    server.put(ITEM, &[("content-type", "text/csv")], "same").await;
     assert_eq!(server.get(ITEM).await.status, 300);
 }
 
 #[tokio::test]
 async fn unknown_tables_paths_and_methods() {
     let server = serve().await;
-    for path in [
-        "/v1/tables/none/items/k",
-        "/v1/tables/%FF/items/k",
-        "/v1/tables/none",
-    ] {
+    for path in ["/v1/tables/none/items/k", "/v1/tables/%FF/items/k", "/v1/tables/none"] {
         server.get(path).await.problem(404, "no_such_table");
     }
     for path in ["/v2/tables", "/v1/tables/", "/v1/tables/raw/rows/k"] {
@@ -553,12 +442,8 @@ async fn unknown_tables_paths_and_methods() {
     reply.problem(405, "method_not_allowed");
     assert_eq!(reply.header("allow"), "GET, HEAD, PUT, DELETE");
     server.write(ITEM, "x").await;
-    let ruled_out = server
-        .get_with(ITEM, &[("accept", "text/plain;q=0, */*")])
-        .await;
+    let ruled_out = server.get_with(ITEM, &[("accept", "text/plain;q=0, */*")]).await;
     ruled_out.problem(406, "not_acceptable");
-    let other = server
-        .get_with(ITEM, &[("accept", "application/json")])
-        .await;
+    let other = server.get_with(ITEM, &[("accept", "application/json")]).await;
     assert_eq!((other.status.as_u16(), &other.body[..]), (200, &b"x"[..]));
 }

@@ -54,10 +54,7 @@ async fn a_proxy_can_send_all_of_a_body_that_nobody_wants() {
     // The client reads the answer only when it has sent everything.
     let piece = vec![7; 1 << 20];
     for _ in 0..length / piece.len() {
-        stream
-            .write_all(&piece)
-            .await
-            .expect("the connection stays open");
+        stream.write_all(&piece).await.expect("the connection stays open");
     }
     let text = read_until(&mut stream, "too_large").await;
     assert!(text.starts_with("HTTP/1.1 413"), "{text}");
@@ -98,13 +95,8 @@ async fn a_refused_expectation_ends_the_connection() {
     let (mut stream, text) = raw(&server, request.as_bytes(), "bad_request").await;
     assert!(text.starts_with("HTTP/1.1 400"), "{text}");
     // The server cannot know whether these bytes are the body or the next request.
-    let _ = stream
-        .write_all(
-            b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n"
-                .repeat(2)
-                .as_slice(),
-        )
-        .await;
+    let _ =
+        stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2).as_slice()).await;
     let mut rest = Vec::new();
     let _ = stream.read_to_end(&mut rest).await;
     let rest = String::from_utf8_lossy(&rest);
@@ -142,10 +134,7 @@ async fn a_refusal_leaves_the_connection_usable() {
     let request = format!("PUT {ITEM}?x=1 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n");
     let (mut stream, text) = raw(&server, request.as_bytes(), "bad_request").await;
     assert!(text.starts_with("HTTP/1.1 400"), "{text}");
-    stream
-        .write_all(b"helloGET /healthz HTTP/1.1\r\nHost: x\r\n\r\n")
-        .await
-        .unwrap();
+    stream.write_all(b"helloGET /healthz HTTP/1.1\r\nHost: x\r\n\r\n").await.unwrap();
     let text = read_until(&mut stream, "ok").await;
     assert!(text.contains("HTTP/1.1 200"), "{text}");
 }
@@ -155,21 +144,13 @@ async fn keys_have_limits() {
     let server = serve().await;
     let path = |length: usize| format!("/v1/tables/raw/items/{}", "%41".repeat(length));
     assert_eq!(server.put(&path(2048), &[], "x").await.status, 204);
-    server
-        .put(&path(2049), &[], "x")
-        .await
-        .problem(413, "too_large");
+    server.put(&path(2049), &[], "x").await.problem(413, "too_large");
     let path = |length: usize| format!("/v1/tables/sorted/items/p/{}", "s".repeat(length));
     assert_eq!(server.put(&path(1024), &[], "x").await.status, 204);
-    server
-        .put(&path(1025), &[], "x")
-        .await
-        .problem(413, "too_large");
-    for path in [
-        "/v1/tables/raw/items/",
-        "/v1/tables/sorted/items//s",
-        "/v1/tables/sorted/items/p/",
-    ] {
+    server.put(&path(1025), &[], "x").await.problem(413, "too_large");
+    for path in
+        ["/v1/tables/raw/items/", "/v1/tables/sorted/items//s", "/v1/tables/sorted/items/p/"]
+    {
         let detail = server.get(path).await.problem(400, "bad_request");
         assert!(detail.contains("is empty"), "{detail}");
     }
@@ -193,13 +174,9 @@ async fn bytes_whose_meaning_would_be_lost_are_refused() {
     let server = serve().await;
     let reply = server.put(ITEM, &[("content-encoding", "gzip")], "x").await;
     reply.problem(415, "unsupported_media_type");
-    let reply = server
-        .put(ITEM, &[("content-encoding", "identity")], "x")
-        .await;
+    let reply = server.put(ITEM, &[("content-encoding", "identity")], "x").await;
     assert_eq!(reply.status, 204);
-    let reply = server
-        .put(ITEM, &[("content-range", "bytes 0-0/2")], "x")
-        .await;
+    let reply = server.put(ITEM, &[("content-range", "bytes 0-0/2")], "x").await;
     reply.problem(400, "bad_request");
     let long = "a/".to_owned() + &"b".repeat(300);
     let reply = server.put(ITEM, &[("content-type", &long)], "x").await;
@@ -209,25 +186,13 @@ async fn bytes_whose_meaning_would_be_lost_are_refused() {
 #[tokio::test]
 async fn request_ids_come_back() {
     let server = serve().await;
-    let reply = server
-        .get_with("/healthz", &[("x-request-id", "abc-1")])
-        .await;
+    let reply = server.get_with("/healthz", &[("x-request-id", "abc-1")]).await;
     assert_eq!(reply.header("x-request-id"), "abc-1");
-    let first = server
-        .get_with("/healthz", &[("x-request-id", "a b")])
-        .await;
+    let first = server.get_with("/healthz", &[("x-request-id", "a b")]).await;
     let second = server.get("/healthz").await;
     assert!(first.header("x-request-id").starts_with("a-"));
     assert_ne!(first.header("x-request-id"), second.header("x-request-id"));
-    assert_eq!(
-        server
-            .get("/nowhere")
-            .await
-            .header("x-request-id")
-            .split('-')
-            .next(),
-        Some("a")
-    );
+    assert_eq!(server.get("/nowhere").await.header("x-request-id").split('-').next(), Some("a"));
 }
 
 #[tokio::test]
@@ -247,10 +212,7 @@ async fn a_malformed_request_is_told_so() {
     for (request, status) in [
         ("NONSENSE\r\n\r\n".to_owned(), "400"),
         (format!("GET /healthz HTTP/1.1\r\n{many}\r\n"), "431"),
-        (
-            format!("PUT {ITEM} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"),
-            "400",
-        ),
+        (format!("PUT {ITEM} HTTP/1.1\r\nTransfer-Encoding: chunked\r\n\r\nzz\r\n"), "400"),
     ] {
         let (_, text) = raw(&server, request.as_bytes(), "\r\n\r\n").await;
         assert!(text.starts_with(&format!("HTTP/1.1 {status}")), "{text}");
@@ -267,9 +229,7 @@ async fn whatever_reads_a_heavy_item_has_its_turn_and_nothing_else_waits() {
         let set = server.send(Method::PATCH, &path, &json, limit).await;
         assert_eq!(set.status, 200, "{set:?}");
     }
-    server
-        .put("/v1/reconcilers/adds", &[], "\0asm data type")
-        .await;
+    server.put("/v1/reconcilers/adds", &[], "\0asm data type").await;
     let table = r#"{"reconciler": "adds", "r": 1, "w": 1, "max_value_bytes": "4MiB"}"#;
     let made = server.put("/v1/tables/sets", &json, table).await;
     assert_eq!(made.status, 201, "{made:?}");
@@ -277,11 +237,7 @@ async fn whatever_reads_a_heavy_item_has_its_turn_and_nothing_else_waits() {
     let value = Bytes::from(vec![b'v'; 2 << 20]);
     let batch = r#"{"requests":[{"get":{"table":"raw","partition_key":"k"}},
         {"get":{"table":"raw","partition_key":"other"}}]}"#;
-    for path in [
-        ITEM,
-        "/v1/tables/folded/items/k",
-        "/v1/tables/sorted/items/p/k",
-    ] {
+    for path in [ITEM, "/v1/tables/folded/items/k", "/v1/tables/sorted/items/p/k"] {
         assert_eq!(server.put(path, &[], value.clone()).await.status, 204);
     }
     assert_eq!(server.post(addition, value).await.status, 200);
@@ -296,35 +252,22 @@ async fn whatever_reads_a_heavy_item_has_its_turn_and_nothing_else_waits() {
         // Each request gives its room back.
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
-    let room = server
-        .gate
-        .rooms
-        .wait(u64::from(u32::MAX), &mut 60_000)
-        .await;
-    let in_time = |path: &str| {
-        format!(
-            "{path}{}timeout_ms=20",
-            if path.contains('?') { '&' } else { '?' }
-        )
-    };
+    let room = server.gate.rooms.wait(u64::from(u32::MAX), &mut 60_000).await;
+    let in_time =
+        |path: &str| format!("{path}{}timeout_ms=20", if path.contains('?') { '&' } else { '?' });
     for path in reads {
         let detail = server.get(&in_time(path)).await.problem(503, "overloaded");
         assert!(detail.contains("2 MiB"), "{detail}");
     }
     let writes = [
         server.post(&in_time(addition), "v").await,
-        server
-            .put(&in_time("/v1/tables/folded/items/k"), &[], "v")
-            .await,
+        server.put(&in_time("/v1/tables/folded/items/k"), &[], "v").await,
         server.delete(&in_time(ITEM), &[]).await,
     ];
     for reply in writes {
         reply.problem(503, "overloaded");
     }
-    let answered = server
-        .send(Method::POST, "/v1/batch?timeout_ms=200", &json, batch)
-        .await
-        .json();
+    let answered = server.send(Method::POST, "/v1/batch?timeout_ms=200", &json, batch).await.json();
     let statuses = [0, 1].map(|place| answered["answers"][place]["status"].clone());
     assert_eq!(statuses, [503, 404], "{answered}");
     // A blind write reads nothing, and other items are light.

@@ -8,18 +8,14 @@ use super::{Server, serve};
 
 async fn orders(server: &Server) {
     for (key, value) in [("0001", "a"), ("0002", "b"), ("0003", "c"), ("1000", "d")] {
-        server
-            .write(&format!("/v1/tables/sorted/items/alice/{key}"), value)
-            .await;
+        server.write(&format!("/v1/tables/sorted/items/alice/{key}"), value).await;
     }
     server.write("/v1/tables/sorted/items/bob/0001", "x").await;
 }
 
 fn keys(page: &Value) -> Vec<&str> {
     let items = page["items"].as_array().expect("a page has items").iter();
-    items
-        .map(|item| item["sort_key"].as_str().unwrap())
-        .collect()
+    items.map(|item| item["sort_key"].as_str().unwrap()).collect()
 }
 
 #[tokio::test]
@@ -69,39 +65,23 @@ async fn an_item_on_a_page_is_what_a_get_gives() {
     assert_eq!(item["content_type"], one.header("content-type"));
     assert_eq!(item["siblings"], 1);
     assert!(item["written_at"].as_str().unwrap().starts_with("2023-"));
-    let only = server
-        .get("/v1/tables/sorted/items/alice?keys_only=true")
-        .await
-        .json();
+    let only = server.get("/v1/tables/sorted/items/alice?keys_only=true").await.json();
     let members: Vec<&String> = only["items"][0].as_object().unwrap().keys().collect();
-    assert_eq!(
-        members,
-        ["context", "etag", "partition_key", "sort_key_base64"]
-    );
+    assert_eq!(members, ["context", "etag", "partition_key", "sort_key_base64"]);
 }
 
 #[tokio::test]
 async fn conflicts_and_deletions_do_not_fail_a_page() {
     let server = serve().await;
     let path = |key: &str| format!("/v1/tables/folded/items/{key}");
-    for (key, value) in [
-        ("ok", "1"),
-        ("torn", "poison"),
-        ("torn", "2"),
-        ("gone", "3"),
-    ] {
+    for (key, value) in [("ok", "1"), ("torn", "poison"), ("torn", "2"), ("gone", "3")] {
         server.write(&path(key), value).await;
     }
     assert_eq!(server.delete(&path("gone"), &[]).await.status, 204);
     let page = server.get("/v1/tables/folded/items").await.json();
     let items = page["items"].as_array().unwrap();
     assert_eq!(items.len(), 2, "{page}");
-    let find = |key: &str| {
-        items
-            .iter()
-            .find(|item| item["partition_key"] == key)
-            .unwrap()
-    };
+    let find = |key: &str| items.iter().find(|item| item["partition_key"] == key).unwrap();
     assert_eq!(find("ok")["value"], "1");
     let torn = find("torn");
     assert_eq!(torn["conflict"].as_array().unwrap().len(), 2);
@@ -142,9 +122,7 @@ async fn cursors_lead_through_all_and_go_with_their_list() {
     // A table that is made again is another table.
     let ended = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
     assert!(ended.status.is_success(), "{ended:?}");
-    let made = server
-        .put("/v1/tables/sorted", &[], "{\"sort_keys\":true}")
-        .await;
+    let made = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
     assert!(made.status.is_success(), "{made:?}");
     let reply = server.get(&format!("{list}&cursor={cursor}")).await;
     reply.problem(400, "invalid_cursor");
@@ -155,9 +133,7 @@ async fn segments_share_out_a_table() {
     let server = serve().await;
     let mut written = BTreeSet::new();
     for number in 0..40 {
-        server
-            .write(&format!("/v1/tables/raw/items/k{number}"), "x")
-            .await;
+        server.write(&format!("/v1/tables/raw/items/k{number}"), "x").await;
         written.insert(format!("k{number}"));
     }
     let mut seen = Vec::new();
@@ -194,9 +170,7 @@ async fn a_stream_has_an_item_a_line_and_says_where_to_go_on() {
         assert_eq!(reply.header("content-type"), "application/x-ndjson");
         let text = String::from_utf8(reply.body.to_vec()).unwrap();
         assert!(text.ends_with('\n'));
-        text.lines()
-            .map(|line| serde_json::from_str(line).unwrap())
-            .collect()
+        text.lines().map(|line| serde_json::from_str(line).unwrap()).collect()
     };
     let all = lines("").await;
     assert_eq!(all.len(), 6);
@@ -229,30 +203,16 @@ async fn what_a_list_cannot_be_is_refused() {
         let reply = server.get(&format!("{list}?{query}")).await;
         reply.problem(400, "bad_request");
     }
-    for query in [
-        "segment=0/2",
-        "segment=3/2",
-        "segment=2",
-        "segment=",
-        "segment=1/257",
-        "prefix=a",
-    ] {
+    for query in
+        ["segment=0/2", "segment=3/2", "segment=2", "segment=", "segment=1/257", "prefix=a"]
+    {
         let reply = server.get(&format!("/v1/tables/raw/items?{query}")).await;
         reply.problem(400, "bad_request");
     }
-    server
-        .get(&format!("{list}?r=4"))
-        .await
-        .problem(400, "invalid_quorum");
-    server
-        .get("/v1/tables/none/items")
-        .await
-        .problem(404, "no_such_table");
+    server.get(&format!("{list}?r=4")).await.problem(400, "invalid_quorum");
+    server.get("/v1/tables/none/items").await.problem(404, "no_such_table");
     let accept = [("accept", "text/html")];
-    server
-        .get_with(list, &accept)
-        .await
-        .problem(406, "not_acceptable");
+    server.get_with(list, &accept).await.problem(406, "not_acceptable");
     let posted = server.post("/v1/tables/raw/items", "{}").await;
     posted.problem(405, "method_not_allowed");
     server.put(list, &[], "x").await.problem(400, "bad_request");

@@ -131,12 +131,7 @@ async fn serve_world(world: World, guard: Guard) -> Server {
             });
         }
     });
-    Server {
-        address,
-        world,
-        clock,
-        gate,
-    }
+    Server { address, world, clock, gate }
 }
 
 impl Server {
@@ -148,16 +143,12 @@ impl Server {
         body: impl Into<Bytes>,
     ) -> Reply {
         let stream = TcpStream::connect(self.address).await.unwrap();
-        let (mut sender, connection) = hyper::client::conn::http1::handshake(TokioIo::new(stream))
-            .await
-            .unwrap();
+        let (mut sender, connection) =
+            hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.unwrap();
         tokio::spawn(async move {
             let _ = connection.await;
         });
-        let mut request = Request::builder()
-            .method(method)
-            .uri(path)
-            .header("host", "test");
+        let mut request = Request::builder().method(method).uri(path).header("host", "test");
         for (name, value) in headers {
             request = request.header(*name, *value);
         }
@@ -165,11 +156,7 @@ impl Server {
         let response = sender.send_request(request).await.unwrap();
         let (parts, body) = response.into_parts();
         let body = body.collect().await.unwrap().to_bytes();
-        Reply {
-            status: parts.status,
-            headers: parts.headers,
-            body,
-        }
+        Reply { status: parts.status, headers: parts.headers, body }
     }
 
     async fn get(&self, path: &str) -> Reply {
@@ -194,9 +181,7 @@ impl Server {
 
     /// A value without a conflict, and the token that came with it.
     async fn write(&self, path: &str, value: &'static str) -> String {
-        let reply = self
-            .put(path, &[("content-type", "text/plain")], value)
-            .await;
+        let reply = self.put(path, &[("content-type", "text/plain")], value).await;
         assert_eq!(reply.status, 204, "{reply:?}");
         reply.header("kinfold-context").to_owned()
     }

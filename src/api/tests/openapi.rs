@@ -24,11 +24,7 @@ fn every_path_is_described_with_its_methods() {
         let mut described = BTreeSet::new();
         for (path, _) in endpoint.paths.iter().filter(|(_, text)| !text.is_empty()) {
             let methods = paths[*path].as_object().expect("methods").keys();
-            described.extend(
-                methods
-                    .map(String::as_str)
-                    .filter(|key| *key != "parameters"),
-            );
+            described.extend(methods.map(String::as_str).filter(|key| *key != "parameters"));
             published.insert(*path);
         }
         if !endpoint.is_peer() && !LEFT_OUT.contains(&endpoint.paths[0].0) {
@@ -81,19 +77,14 @@ async fn a_value_is_sent_and_given_as_its_client_says() {
     .enumerate()
     {
         let path = &format!("/v1/tables/raw/items/{place}");
-        let reply = server
-            .put(path, &[("content-type", content_type)], value)
-            .await;
+        let reply = server.put(path, &[("content-type", content_type)], value).await;
         assert_eq!(reply.status, 204, "{reply:?}");
         // The body is declared as bytes, so that generated clients do not change it.
         let bytes = json!({"type": "string", "format": "binary"});
         assert_eq!(*schema(&item["put"]["requestBody"], content_type), bytes);
 
         let reply = server.get(path).await;
-        assert_eq!(
-            (reply.header("content-type"), &*reply.body),
-            (content_type, value.as_bytes())
-        );
+        assert_eq!((reply.header("content-type"), &*reply.body), (content_type, value.as_bytes()));
         let given = schema(&item["get"]["responses"]["200"], content_type);
         let members = given.as_object().expect("a schema").keys();
         let limits: Vec<&String> = members.filter(|key| *key != "description").collect();

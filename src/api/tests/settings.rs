@@ -13,16 +13,11 @@ const PIN: &str = "KINFOLD_PIN";
 
 /// Checks the part of a file between `after` and the next `before`.
 fn assert_between(file: &str, after: &str, before: &str, wanted: &str) {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .join(file);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file);
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{file}: {error}"));
-    let (head, rest) = text
-        .split_once(after)
-        .unwrap_or_else(|| panic!("{file} has no {after:?}"));
-    let end = rest
-        .find(before)
-        .unwrap_or_else(|| panic!("{file} has no {before:?} behind {after:?}"));
+    let (head, rest) = text.split_once(after).unwrap_or_else(|| panic!("{file} has no {after:?}"));
+    let end =
+        rest.find(before).unwrap_or_else(|| panic!("{file} has no {before:?} behind {after:?}"));
     let (present, tail) = rest.split_at(end);
     if std::env::var_os(PIN).is_some() {
         fs::write(&path, [head, after, wanted, tail].concat()).expect("the file can be written");

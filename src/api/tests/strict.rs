@@ -31,9 +31,7 @@ fn state(reply: &Reply) -> [String; 3] {
 #[tokio::test]
 async fn every_success_has_a_new_version() {
     let server = serve_strict().await;
-    let first = server
-        .put(ITEM, &[("content-type", "text/plain")], "a")
-        .await;
+    let first = server.put(ITEM, &[("content-type", "text/plain")], "a").await;
     assert_eq!((first.status.as_u16(), &*first.body), (204, &b""[..]));
     let read = server.get(ITEM).await;
     assert_eq!((read.status.as_u16(), &*read.body), (200, &b"a"[..]));
@@ -50,10 +48,7 @@ async fn every_success_has_a_new_version() {
         let version = reply.header("kinfold-version");
         version.parse::<u64>().expect("a whole number")
     });
-    assert!(
-        versions.is_sorted_by(|one, other| one < other),
-        "{versions:?}"
-    );
+    assert!(versions.is_sorted_by(|one, other| one < other), "{versions:?}");
     let tag = first.header("etag");
     let same = server.get_with(ITEM, &[("if-none-match", tag)]).await;
     assert_eq!(same.status, 404);
@@ -168,17 +163,11 @@ async fn a_write_that_is_sent_again_gets_its_first_answer() {
     let server = serve_strict().await;
     let key = |more: &[(&'static str, &'static str)]| {
         let first = ("idempotency-key", "5c1d");
-        std::iter::once(first)
-            .chain(more.iter().copied())
-            .collect::<Vec<_>>()
+        std::iter::once(first).chain(more.iter().copied()).collect::<Vec<_>>()
     };
-    let first = server
-        .put(ITEM, &key(&[("kinfold-attempt", "1")]), "a")
-        .await;
+    let first = server.put(ITEM, &key(&[("kinfold-attempt", "1")]), "a").await;
     server.put(ITEM, &[], "b").await;
-    let again = server
-        .put(ITEM, &key(&[("kinfold-attempt", "2")]), "a")
-        .await;
+    let again = server.put(ITEM, &key(&[("kinfold-attempt", "2")]), "a").await;
     assert_eq!((again.status, state(&again)), (first.status, state(&first)));
     assert_eq!(server.get(ITEM).await.body, "b");
     let reused = server.put(ITEM, &key(&[]), "c").await;
@@ -201,32 +190,12 @@ async fn a_write_that_is_sent_again_gets_its_first_answer() {
 #[tokio::test]
 async fn refusals_say_whether_anything_may_be_done() {
     for (refusal, status, code, stored) in [
-        (
-            Refusal::QuorumUnmet { may_be_done: false },
-            503,
-            "quorum_unmet",
-            "no",
-        ),
-        (
-            Refusal::QuorumUnmet { may_be_done: true },
-            504,
-            "quorum_unmet",
-            "maybe",
-        ),
+        (Refusal::QuorumUnmet { may_be_done: false }, 503, "quorum_unmet", "no"),
+        (Refusal::QuorumUnmet { may_be_done: true }, 504, "quorum_unmet", "maybe"),
         (Refusal::OutcomeForgotten, 409, "outcome_forgotten", "no"),
         (Refusal::Overloaded, 503, "overloaded", "no"),
-        (
-            Refusal::NotReady("it starts".into()),
-            503,
-            "not_ready",
-            "no",
-        ),
-        (
-            Refusal::Storage("it broke".into()),
-            500,
-            "storage_failed",
-            "no",
-        ),
+        (Refusal::NotReady("it starts".into()), 503, "not_ready", "no"),
+        (Refusal::Storage("it broke".into()), 500, "storage_failed", "no"),
     ] {
         for method in [Method::PUT, Method::GET] {
             let problem = Problem::from(refusal.clone()).to(&method);
@@ -252,10 +221,7 @@ async fn a_read_waits_until_the_item_is_another_one() {
     let same = [("if-none-match", tag)];
     let short = format!("{ITEM}?wait=20ms");
     let unchanged = server.get_with(&short, &same).await;
-    assert_eq!(
-        (unchanged.status.as_u16(), state(&unchanged)),
-        (304, state(&made))
-    );
+    assert_eq!((unchanged.status.as_u16(), state(&unchanged)), (304, state(&made)));
     let change = async {
         // Whichever comes first, the answer is the same.
         tokio::task::yield_now().await;
@@ -263,11 +229,7 @@ async fn a_read_waits_until_the_item_is_another_one() {
         server.put(ITEM, &[], "b").await
     };
     let (read, changed) = tokio::join!(server.get_with(&waits, &same), change);
-    assert_eq!(
-        (read.status.as_u16(), &*read.body),
-        (200, &b"b"[..]),
-        "{read:?}"
-    );
+    assert_eq!((read.status.as_u16(), &*read.body), (200, &b"b"[..]), "{read:?}");
     assert_eq!(state(&read), state(&changed));
     let there = [("if-none-match", "*")];
     let (gone, deleted) = tokio::join!(server.get_with(&waits, &there), server.delete(ITEM, &[]));
@@ -278,10 +240,7 @@ async fn a_read_waits_until_the_item_is_another_one() {
         (format!("{waits}&stale=true"), &same[..]),
         (format!("{ITEM}?wait=2min"), &same[..]),
     ] {
-        server
-            .get_with(&path, headers)
-            .await
-            .problem(400, "bad_request");
+        server.get_with(&path, headers).await.problem(400, "bad_request");
     }
 }
 
@@ -316,15 +275,9 @@ async fn a_batch_answers_as_single_requests_do() {
     assert_eq!(statuses.collect::<Vec<_>>(), [204, 204, 204, 404, 404, 404]);
     assert!(answers[1].get("version").is_none(), "{answers:?}");
     let read = server.get(ITEM).await;
-    assert_eq!(
-        (read.header("content-type"), &*read.body),
-        ("application/json", &b"1.5"[..])
-    );
+    assert_eq!((read.header("content-type"), &*read.body), ("application/json", &b"1.5"[..]));
     assert_eq!(answers[0]["etag"], read.header("etag"));
-    assert_eq!(
-        answers[0]["version"].to_string(),
-        read.header("kinfold-version")
-    );
+    assert_eq!(answers[0]["version"].to_string(), read.header("kinfold-version"));
     assert_eq!(answers[0]["context"], read.header("kinfold-context"));
 
     let (reply, answers) = batch(
@@ -342,23 +295,15 @@ async fn a_batch_answers_as_single_requests_do() {
     assert_eq!(answers[0]["code"], "precondition_failed");
     assert_eq!(answers[0]["stored"], "no");
     assert_eq!(answers[0]["etag"], read.header("etag"));
-    assert_eq!(
-        (&answers[1]["value"], &answers[1]["status"]),
-        (&json!(3), &json!(200))
-    );
+    assert_eq!((&answers[1]["value"], &answers[1]["status"]), (&json!(3), &json!(200)));
     assert_eq!(answers[2]["status"], 204);
 }
 
 #[tokio::test]
 async fn a_write_can_be_sent_again_alone_and_in_a_batch() {
     let server = serve_strict().await;
-    let headers = [
-        ("idempotency-key", "5c1d"),
-        ("content-type", "application/json"),
-    ];
-    let first = server
-        .put(&format!("{ITEM}?expires=1h"), &headers, "1")
-        .await;
+    let headers = [("idempotency-key", "5c1d"), ("content-type", "application/json")];
+    let first = server.put(&format!("{ITEM}?expires=1h"), &headers, "1").await;
     assert_eq!(first.status, 204, "{first:?}");
     server.put(ITEM, &[], "b").await;
     let put = |more: Value| {
@@ -407,16 +352,11 @@ async fn an_item_ends_when_its_write_or_its_table_says_so() {
     let path = format!("{ITEM}?expires=30s");
     let held = server.put(&path, &lock, "me").await;
     assert_eq!(held.status, 204, "{held:?}");
-    server
-        .put(&path, &lock, "you")
-        .await
-        .problem(412, "precondition_failed");
+    server.put(&path, &lock, "you").await.problem(412, "precondition_failed");
     let read = server.get(ITEM).await;
     assert!(read.has("kinfold-expires"), "{read:?}");
     pass(&server, 20_000).await;
-    let renewed = server
-        .put(&path, &[("if-match", tag_of(&held))], "me")
-        .await;
+    let renewed = server.put(&path, &[("if-match", tag_of(&held))], "me").await;
     assert_eq!(renewed.status, 204, "{renewed:?}");
     pass(&server, 20_000).await;
     assert_eq!(server.get(ITEM).await.status, 200);
@@ -429,12 +369,7 @@ async fn an_item_ends_when_its_write_or_its_table_says_so() {
     server.get(&stale).await.problem(404, "not_found");
     let next = server.put(&path, &lock, "you").await;
     assert_eq!(next.status, 204, "{next:?}");
-    let version = |reply: &Reply| {
-        reply
-            .header("kinfold-version")
-            .parse::<u64>()
-            .expect("a number")
-    };
+    let version = |reply: &Reply| reply.header("kinfold-version").parse::<u64>().expect("a number");
     assert!(version(&next) > version(&renewed));
 
     let ends = r#"{"consistency":"strict","expire_after":"1m"}"#;
@@ -442,9 +377,7 @@ async fn an_item_ends_when_its_write_or_its_table_says_so() {
     assert_eq!(server.get(TABLE).await.json()["expire_after"], "1m");
     server.put(ITEM, &[], "a").await;
     let kept = format!("{ITEM}?expires=never");
-    server
-        .put(&kept.replace("items/k", "items/kept"), &[], "a")
-        .await;
+    server.put(&kept.replace("items/k", "items/kept"), &[], "a").await;
     pass(&server, 61_000).await;
     assert_eq!(server.get(ITEM).await.status, 404);
     assert_eq!(server.get("/v1/tables/locks/items/kept").await.status, 200);
@@ -456,13 +389,7 @@ async fn an_item_ends_when_its_write_or_its_table_says_so() {
 async fn parameters_may_only_say_what_is_so() {
     let server = serve_strict().await;
     let usual = "r=quorum&w=quorum&quorum=strict&timeout_ms=900";
-    assert_eq!(
-        server
-            .put(&format!("{ITEM}?{usual}"), &[], "a")
-            .await
-            .status,
-        204
-    );
+    assert_eq!(server.put(&format!("{ITEM}?{usual}"), &[], "a").await.status, 204);
     let path = format!("{ITEM}?{usual}&siblings=false&explain=false&stale=true");
     assert_eq!(server.get(&path).await.status, 200);
     for (wrong, code) in [
@@ -492,21 +419,12 @@ async fn definitions_have_what_counts_and_keep_their_consistency() {
     for (wrong, begins) in [
         (r#"{"consistency":"strict","n":5}"#, "n: "),
         (r#"{"consistency":"strict","r":2}"#, "r: "),
-        (
-            r#"{"consistency":"strict","max_siblings":9}"#,
-            "max_siblings: ",
-        ),
-        (
-            r#"{"consistency":"strict","reconciler":"lines"}"#,
-            "reconciler: ",
-        ),
+        (r#"{"consistency":"strict","max_siblings":9}"#, "max_siblings: "),
+        (r#"{"consistency":"strict","reconciler":"lines"}"#, "reconciler: "),
         (r#"{"consistency":"eventual"}"#, "consistency: "),
         ("{}", "consistency: "),
     ] {
-        let detail = server
-            .put(TABLE, &[], wrong)
-            .await
-            .problem(422, "invalid_table");
+        let detail = server.put(TABLE, &[], wrong).await.problem(422, "invalid_table");
         assert!(detail.starts_with(begins), "{wrong}: {detail}");
     }
     for (path, wrong) in [
@@ -517,12 +435,5 @@ async fn definitions_have_what_counts_and_keep_their_consistency() {
         let reply = server.send(Method::PATCH, path, &[], wrong).await;
         reply.problem(422, "invalid_table");
     }
-    assert!(
-        server
-            .get("/v1/tables/raw")
-            .await
-            .json()
-            .get("consistency")
-            .is_none()
-    );
+    assert!(server.get("/v1/tables/raw").await.json().get("consistency").is_none());
 }

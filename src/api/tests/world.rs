@@ -74,18 +74,10 @@ fn tables() -> BTreeMap<String, TableDefinition> {
         max_value_bytes: 1000,
         ..TableDefinition::default()
     };
-    let with = |reconciler: &str| TableDefinition {
-        reconciler: Some(reconciler.into()),
-        ..plain()
-    };
-    let sorted = TableDefinition {
-        sort_keys: true,
-        ..plain()
-    };
-    let few = TableDefinition {
-        max_siblings: 2,
-        ..plain()
-    };
+    let with =
+        |reconciler: &str| TableDefinition { reconciler: Some(reconciler.into()), ..plain() };
+    let sorted = TableDefinition { sort_keys: true, ..plain() };
+    let few = TableDefinition { max_siblings: 2, ..plain() };
     BTreeMap::from(
         [
             ("raw", plain()),
@@ -119,9 +111,7 @@ impl World {
         let built_in = modules::built_in();
         node.propose_built_ins(built_in).await.expect("modules");
         node.apply_config_tables(tables()).await.expect("tables");
-        world
-            .pass_until(|node| node.tables().len() == tables().len())
-            .await;
+        world.pass_until(|node| node.tables().len() == tables().len()).await;
         world
     }
 
@@ -130,18 +120,10 @@ impl World {
     pub fn starting(names: &[&str]) -> Self {
         let clock = ManualClock::default();
         clock.advance_ms(BEGIN_MS);
-        let wires = Arc::new(Wires {
-            ends: Mutex::default(),
-            are_cut: AtomicBool::new(true),
-        });
+        let wires = Arc::new(Wires { ends: Mutex::default(), are_cut: AtomicBool::new(true) });
         let made = names.iter().map(|name| start(name, names, &clock, &wires));
         let (nodes, mut metrics): (_, Vec<_>) = made.unzip();
-        World {
-            nodes,
-            metrics: metrics.swap_remove(0),
-            clock,
-            wires,
-        }
+        World { nodes, metrics: metrics.swap_remove(0), clock, wires }
     }
 
     /// A table's definition, as the first node knows it.
@@ -210,10 +192,7 @@ fn start(
         modules: shelf,
         metrics: metrics.clone(),
     };
-    let end = End {
-        wires: wires.clone(),
-        node,
-    };
+    let end = End { wires: wires.clone(), node };
     let node = Node::new(name.into(), machine, ports);
     node.start(Arc::new(end), first, |_| {});
     let end = Arc::downgrade(&node);

@@ -12,11 +12,7 @@ use crate::{Attributes, Fault, Number, Value, json, size_of_item};
 /// Texts of numbers. Exponents are mostly near each other, so that sums have a result.
 fn text() -> impl Strategy<Value = String> {
     let exponent = prop_oneof![4 => -4..4, 1 => -175..135];
-    let digits = prop_oneof![
-        "[0-9]{1,20}(\\.[0-9]{0,20})?",
-        "\\.?[09]{1,39}",
-        "[01]{1,2}"
-    ];
+    let digits = prop_oneof!["[0-9]{1,20}(\\.[0-9]{0,20})?", "\\.?[09]{1,39}", "[01]{1,2}"];
     ("[+-]?", digits, exponent).prop_map(|(sign, digits, it)| format!("{sign}{digits}e{it}"))
 }
 
@@ -122,9 +118,7 @@ fn numbers_go_out_plain_unless_that_takes_more_than_38_digits() {
     ] {
         assert_eq!(text.parse::<Number>().expect(text).to_string(), shown);
     }
-    for text in [
-        "", " 1", "1 ", "NaN", "0x1", ".", "1e", "1.2.3", "--1", "1e1.0",
-    ] {
+    for text in ["", " 1", "1 ", "NaN", "0x1", ".", "1e", "1.2.3", "--1", "1e1.0"] {
         assert_eq!(text.parse::<Number>(), Err(Fault::NoNumber(text.into())));
     }
 }
@@ -160,10 +154,7 @@ fn a_value_has_32_levels_at_most() {
 
 fn shape() -> Shape {
     let keys = |name: &str| Keys {
-        partition: Key {
-            name: name.into(),
-            type_name: "S".into(),
-        },
+        partition: Key { name: name.into(), type_name: "S".into() },
         sort: None,
     };
     let index = Index {
@@ -173,11 +164,7 @@ fn shape() -> Shape {
         shows: Some(vec!["shown".into()]),
         throughput: None,
     };
-    Shape {
-        keys: keys("pk"),
-        indexes: vec![index],
-        expires_by: Some("ttl".into()),
-    }
+    Shape { keys: keys("pk"), indexes: vec![index], expires_by: Some("ttl".into()) }
 }
 
 #[test]
@@ -201,11 +188,7 @@ fn an_index_costs_when_its_entry_changes_and_twice_when_it_moves() {
             panic!("{new} is refused");
         };
         let cost = Report::read(&report).expect("a report").cost;
-        assert_eq!(
-            cost.indexes.first().map(|(_, units)| *units),
-            units,
-            "{new}"
-        );
+        assert_eq!(cost.indexes.first().map(|(_, units)| *units), units, "{new}");
     }
 }
 
@@ -239,15 +222,7 @@ fn decoding_rejects_unbounded_nesting() {
     for level in [&[4][..], &[5, 1], &[6, 1]] {
         assert_rejected::<Condition>(level);
     }
-    for level in [
-        &[2, 0, 0][..],
-        &[3],
-        &[4],
-        &[5],
-        &[3, 1, 4],
-        &[4, 1, 4],
-        &[5, 1, 4],
-    ] {
+    for level in [&[2, 0, 0][..], &[3], &[4], &[5], &[3, 1, 4], &[4, 1, 4], &[5, 1, 4]] {
         assert_rejected::<Term>(level);
     }
     for level in [&[8, 1][..], &[9, 1, 0]] {

@@ -133,9 +133,7 @@ impl<'a> Carrier<'a> {
         let named = conflicts.named.iter();
         Err(BackupError::Conflicts {
             table: self.old.name.clone(),
-            conflicts: named
-                .map(|(name, why)| (name.clone(), why.clone()))
-                .collect(),
+            conflicts: named.map(|(name, why)| (name.clone(), why.clone())).collect(),
             more: conflicts.more,
         })
     }
@@ -290,14 +288,9 @@ impl<'a> Carrier<'a> {
     /// The dot of a copied item. Items of strict tables have their versions there, which they keep.
     fn dot(&self, set: &SiblingSet) -> Dot {
         let first = set.siblings().next().map(|(dot, _)| dot);
-        let actor = Actor {
-            node: NodeId::of("a copy"),
-            epoch: Epoch(0),
-        };
+        let actor = Actor { node: NodeId::of("a copy"), epoch: Epoch(0) };
         let is_strict = self.old.definition.is_strict();
-        first
-            .filter(|_| is_strict)
-            .unwrap_or(Dot { actor, counter: 1 })
+        first.filter(|_| is_strict).unwrap_or(Dot { actor, counter: 1 })
     }
 
     /// Sends items to the new table.
@@ -328,13 +321,7 @@ impl<'a> Carrier<'a> {
         let of = PARTS.min(self.partitions);
         let parts: Vec<u32> = (1..=of).collect();
         self.on_all(&parts, watch, &|source, at| {
-            let part = Part {
-                table,
-                segment: (*at, of),
-                r,
-                states,
-                buckets: None,
-            };
+            let part = Part { table, segment: (*at, of), r, states, buckets: None };
             let mut cursor = None;
             loop {
                 let (pieces, rest, _) = source.page(&part, cursor.as_deref())?;

@@ -30,10 +30,7 @@ pub fn check_members(sources: &[Source], table: &str) -> Result<(), BackupError>
     let away: Vec<&str> = away.map(|member| &*member.name).collect();
     match away.is_empty() {
         true => wait_for_hints(sources),
-        false => Err(BackupError::Away {
-            table: table.to_owned(),
-            nodes: away.join(", "),
-        }),
+        false => Err(BackupError::Away { table: table.to_owned(), nodes: away.join(", ") }),
     }
 }
 

@@ -15,14 +15,8 @@ use crate::view::{Module, Ready, View};
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
 /// What the new table does not take over from the old one.
-const NOT_TAKEN: [&str; 6] = [
-    "name",
-    "folds_with",
-    "restoring",
-    "moved_to",
-    "check_values",
-    consistency::NAME,
-];
+const NOT_TAKEN: [&str; 6] =
+    ["name", "folds_with", "restoring", "moved_to", "check_values", consistency::NAME];
 
 /// The new table.
 pub struct Target {
@@ -76,19 +70,8 @@ pub fn prepare(
     let new = new.ok_or_else(|| BackupError::NoSuchTable(name.to_owned(), "in the cluster"))?;
     let mut ready = Ready::default();
     let form = form(source, old, module.as_ref(), new, &mut ready)?;
-    let view = View::new(
-        &old.name,
-        old.definition.clone(),
-        module.as_ref(),
-        &mut ready,
-    )?;
-    Ok(Target {
-        name: name.to_owned(),
-        run: run.to_owned(),
-        resumed,
-        form,
-        view,
-    })
+    let view = View::new(&old.name, old.definition.clone(), module.as_ref(), &mut ready)?;
+    Ok(Target { name: name.to_owned(), run: run.to_owned(), resumed, form, view })
 }
 
 /// The definition of a strict table like the old one.

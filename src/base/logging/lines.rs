@@ -205,10 +205,7 @@ mod tests {
         }
         assert!(text.starts_with(b"first\nxxx"));
         let end = format!("xxx{dropped} missing\n");
-        assert!(
-            text.ends_with(end.as_bytes()),
-            "the gap is where the lines are missing"
-        );
+        assert!(text.ends_with(end.as_bytes()), "the gap is where the lines are missing");
         lines.flush(LONG);
         assert_eq!(lines.dropped(), dropped, "what waited was not dropped");
     }
@@ -216,8 +213,7 @@ mod tests {
     #[test]
     fn lines_for_a_reader_that_has_gone_are_counted() {
         let (lines, lets, takes) = reader();
-        lets.send(Err(io::ErrorKind::BrokenPipe.into()))
-            .expect("it listens");
+        lets.send(Err(io::ErrorKind::BrokenPipe.into())).expect("it listens");
         lines.put(b"nobody reads this\n");
         lines.flush(LONG);
         assert_eq!(lines.dropped(), 1);

@@ -18,24 +18,12 @@ impl Axis {
     /// A linear scale from zero to a round number that is not below `high`.
     pub fn linear(high: f64, from: f64, to: f64) -> Self {
         let step = round_step(high.max(1e-9), 4.0);
-        Axis {
-            low: 0.0,
-            high: (high.max(1e-9) / step).ceil() * step,
-            is_log: false,
-            from,
-            to,
-        }
+        Axis { low: 0.0, high: (high.max(1e-9) / step).ceil() * step, is_log: false, from, to }
     }
 
     /// A linear scale from zero to exactly `high`.
     pub fn exact(high: f64, from: f64, to: f64) -> Self {
-        Axis {
-            low: 0.0,
-            high: high.max(1e-9),
-            is_log: false,
-            from,
-            to,
-        }
+        Axis { low: 0.0, high: high.max(1e-9), is_log: false, from, to }
     }
 
     /// A logarithmic scale over `low` to `high` and a little more.
@@ -43,30 +31,15 @@ impl Axis {
         let low = low.max(1e-9);
         let high = high.max(low * 1.01);
         let fits = |value: &f64| *value <= low;
-        let floor = marks(low / 10.0, low)
-            .into_iter()
-            .rfind(fits)
-            .unwrap_or(low);
+        let floor = marks(low / 10.0, low).into_iter().rfind(fits).unwrap_or(low);
         let fits = |value: &f64| *value >= high;
         let ceiling = marks(high, high * 10.0).into_iter().find(fits);
-        Axis {
-            low: floor,
-            high: ceiling.unwrap_or(high),
-            is_log: true,
-            from,
-            to,
-        }
+        Axis { low: floor, high: ceiling.unwrap_or(high), is_log: true, from, to }
     }
 
     /// A logarithmic scale over exactly `low` to `high`.
     pub fn exact_log(low: f64, high: f64, from: f64, to: f64) -> Self {
-        Axis {
-            low,
-            high: high.max(low * 1.01),
-            is_log: true,
-            from,
-            to,
-        }
+        Axis { low, high: high.max(low * 1.01), is_log: true, from, to }
     }
 
     /// The position of a value; values beyond an end are drawn at that end.
@@ -125,22 +98,13 @@ mod tests {
 
     #[test]
     fn ticks_are_round() {
-        assert_eq!(
-            Axis::linear(41_000.0, 100.0, 0.0).ticks(),
-            [0.0, 20_000.0, 40_000.0, 60_000.0]
-        );
-        assert_eq!(
-            Axis::exact(30.0, 0.0, 100.0).ticks(),
-            [0.0, 5.0, 10.0, 15.0, 20.0, 25.0, 30.0]
-        );
+        assert_eq!(Axis::linear(41_000.0, 100.0, 0.0).ticks(), [0.0, 20_000.0, 40_000.0, 60_000.0]);
+        assert_eq!(Axis::exact(30.0, 0.0, 100.0).ticks(), [0.0, 5.0, 10.0, 15.0, 20.0, 25.0, 30.0]);
         assert_eq!(
             Axis::log(300.0, 4_000.0, 0.0, 1.0).ticks(),
             [200.0, 500.0, 1_000.0, 2_000.0, 5_000.0]
         );
-        assert_eq!(
-            Axis::log(3.0, 40_000.0, 0.0, 1.0).ticks(),
-            [10.0, 100.0, 1_000.0, 10_000.0]
-        );
+        assert_eq!(Axis::log(3.0, 40_000.0, 0.0, 1.0).ticks(), [10.0, 100.0, 1_000.0, 10_000.0]);
     }
 
     proptest! {

@@ -25,10 +25,7 @@ pub fn example() -> (LoadPlan, Measured) {
         threads: 1,
         seconds: Duration::from_secs(10),
         warmup: Duration::ZERO,
-        rate: Some(Rate {
-            per_second: 50.0,
-            arrivals: Arrivals::Even,
-        }),
+        rate: Some(Rate { per_second: 50.0, arrivals: Arrivals::Even }),
         conflicts: 0.0,
         shares_contexts: false,
         seed: 1,
@@ -51,11 +48,7 @@ pub fn example() -> (LoadPlan, Measured) {
         timeline: Vec::new(),
         lasted_s: 10.0,
         ended_early: true,
-        due: Some(Due {
-            requests: 500,
-            crowded_out: 290,
-            left: 8,
-        }),
+        due: Some(Due { requests: 500, crowded_out: 290, left: 8 }),
         cpu_span_s: 10.0,
         client_cpu_s: Some(9.5),
         servers_cpu_s: vec![(1, Some(2.0)), (2, None)],
@@ -67,11 +60,8 @@ pub fn example() -> (LoadPlan, Measured) {
 fn everything_is_told_once_and_what_misleads_in_words() {
     let (plan, measured) = example();
     let told = tell(&plan, &measured, 3);
-    let rows: Vec<Vec<&str>> = told
-        .rows
-        .iter()
-        .map(|row| row.iter().take(4).map(String::as_str).collect())
-        .collect();
+    let rows: Vec<Vec<&str>> =
+        told.rows.iter().map(|row| row.iter().take(4).map(String::as_str).collect()).collect();
     assert_eq!(
         rows,
         [
@@ -82,9 +72,7 @@ fn everything_is_told_once_and_what_misleads_in_words() {
         ]
     );
     assert!(told.rows.iter().all(|row| row.len() == told.header.len()));
-    let text = [&told.heading, &told.lines.join("\n")]
-        .map(String::as_str)
-        .join("\n");
+    let text = [&told.heading, &told.lines.join("\n")].map(String::as_str).join("\n");
     for said in [
         "ended early",
         "open loop, 50.0 a second (even)",
@@ -118,10 +106,7 @@ fn scripts_are_told_the_same() {
         report["open_loop"]["unsent"],
         json!({"backlog_full": 290, "not_before_the_end": 8})
     );
-    assert_eq!(
-        report["servers"]["processes"][1]["cpu_seconds"],
-        Value::Null
-    );
+    assert_eq!(report["servers"]["processes"][1]["cpu_seconds"], Value::Null);
     assert_eq!(report["servers"]["cpu_us_per_operation"], Value::Null);
     assert_eq!(report["ended_early"], true);
 }

@@ -104,10 +104,7 @@ pub fn spoken() -> u32 {
 /// # Errors
 /// When something was left out because this version cannot express it.
 pub fn in_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, TooNew> {
-    let _before = Before {
-        spoken: SPOKEN.replace(version),
-        lacks: LACKS.replace(0),
-    };
+    let _before = Before { spoken: SPOKEN.replace(version), lacks: LACKS.replace(0) };
     let done = work();
     match LACKS.get() {
         0 => Ok(done),

@@ -111,10 +111,7 @@ fn checksum(key: &ItemKey, version: u8, rest: &[u8]) -> u32 {
 /// buffer for all its rows. `state` is the hash of the row's set, which the caller has computed for
 /// the Merkle trees already.
 pub fn encode(key: &ItemKey, row: &Row, state: StateHash, buffer: &mut Vec<u8>) {
-    debug_assert!(
-        row.set.is_well_formed(),
-        "a row is checked before it is kept"
-    );
+    debug_assert!(row.set.is_well_formed(), "a row is checked before it is kept");
     debug_assert_eq!(row.set.hash(), state, "the header is what trees go by");
     let mut version = super::FIRST;
     while let Err(newer) = encode_in(version, row, state, buffer) {
@@ -271,9 +268,7 @@ pub fn skim(key: &ItemKey, bytes: &[u8]) -> Result<Skimmed, Damage> {
     let versions = siblings.values();
     let ends = siblings.iter().map(|(dot, version)| Ending {
         written: (version.written_at_us, folds_as(*dot, version.stands_for)),
-        at_us: version
-            .value
-            .map(|_| version.expires.map_or(NEVER_US, |expiry| expiry.at_us)),
+        at_us: version.value.map(|_| version.expires.map_or(NEVER_US, |expiry| expiry.at_us)),
     });
     let values = siblings.values().filter_map(|version| version.value);
     Ok(Skimmed {
@@ -299,9 +294,7 @@ mod tests {
     use crate::siblings::Version;
 
     fn of(set: &SiblingSet, state: StateHash) -> Skimmed {
-        let values = set
-            .siblings()
-            .filter_map(|(_, version)| version.value.as_ref());
+        let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
         Skimmed {
             state,
             deleted_us: deleted_us(set),
@@ -368,10 +361,7 @@ mod tests {
         let written = |times: &[(Option<&'static [u8]>, u64)]| {
             let mut set = SiblingSet::new();
             for ((value, written_at_us), counter) in times.iter().zip(1..) {
-                let actor = Actor {
-                    node: NodeId(9),
-                    epoch: Epoch(1),
-                };
+                let actor = Actor { node: NodeId(9), epoch: Epoch(1) };
                 let version = Version {
                     value: value.map(Bytes::from_static),
                     content_type: "".into(),
@@ -382,9 +372,7 @@ mod tests {
                 set.put(&Context::new(), Dot { actor, counter }, version);
             }
             let row = Row { minted: None, set };
-            skim(&key(b"a"), &encoded(&key(b"a"), &row))
-                .expect("reads")
-                .deleted_us
+            skim(&key(b"a"), &encoded(&key(b"a"), &row)).expect("reads").deleted_us
         };
         assert_eq!(written(&[]), None);
         assert_eq!(written(&[(None, 5)]), Some(5));
@@ -396,10 +384,7 @@ mod tests {
     fn a_row_under_another_key_is_damage() {
         let bytes = encoded(&key(b"a"), &Row::default());
         assert!(decode(&key(b"a"), &bytes).is_ok());
-        assert!(matches!(
-            decode(&key(b"b"), &bytes),
-            Err(Damage::Checksum { .. })
-        ));
+        assert!(matches!(decode(&key(b"b"), &bytes), Err(Damage::Checksum { .. })));
     }
 
     #[test]
@@ -441,18 +426,12 @@ mod tests {
         // No memory of minting, then a context that claims four thousand million actors.
         let mut huge = vec![0; 17];
         huge.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
-        assert!(matches!(
-            decode(&key, &sealed(&key, &huge)),
-            Err(Damage::Body(_))
-        ));
+        assert!(matches!(decode(&key, &sealed(&key, &huge)), Err(Damage::Body(_))));
         // One actor of which nothing was seen, and no siblings.
         let mut empty_actor = vec![0; 17];
         empty_actor.push(1);
         empty_actor.extend_from_slice(&[0; 16]);
         empty_actor.extend_from_slice(&[0, 0, 0, 0]);
-        assert_eq!(
-            decode(&key, &sealed(&key, &empty_actor)),
-            Err(Damage::Malformed)
-        );
+        assert_eq!(decode(&key, &sealed(&key, &empty_actor)), Err(Damage::Malformed));
     }
 }

@@ -98,10 +98,7 @@ pub fn with_read<T>(key: &ItemKey, context: &Context, make: impl Fn(&[u8]) -> T)
 /// Calls `make` with the characters of a write's token, whose clouds are cut to
 /// [`MAX_TOKEN_CLOUD`].
 pub fn with_write<T>(key: &ItemKey, context: &Context, make: impl FnOnce(&[u8]) -> T) -> T {
-    if context
-        .iter()
-        .all(|(_, seen)| seen.beyond.len() <= MAX_TOKEN_CLOUD)
-    {
+    if context.iter().all(|(_, seen)| seen.beyond.len() <= MAX_TOKEN_CLOUD) {
         return pack(key, context, make);
     }
     let mut short = context.clone();
@@ -180,10 +177,7 @@ mod tests {
     fn context(dots: &[(u64, u64)]) -> Context {
         let mut context = Context::new();
         for &(node, counter) in dots {
-            let actor = Actor {
-                node: NodeId(node),
-                epoch: Epoch(node * 3),
-            };
+            let actor = Actor { node: NodeId(node), epoch: Epoch(node * 3) };
             context.add(Dot { actor, counter }, counter * 7);
         }
         context
@@ -288,14 +282,8 @@ mod tests {
         let full = context(&every_other);
         let key = key(1, b"a");
         let short = decode(&key, &of_write(&key, &full)).unwrap();
-        let actor = Actor {
-            node: NodeId(1),
-            epoch: Epoch(3),
-        };
-        assert!(short.covers(Dot {
-            actor,
-            counter: 1000
-        }));
+        let actor = Actor { node: NodeId(1), epoch: Epoch(3) };
+        assert!(short.covers(Dot { actor, counter: 1000 }));
         assert!(!short.covers(Dot { actor, counter: 2 }));
         assert_eq!(decode(&key, &of_read(&key, &full)), Ok(full));
     }

@@ -10,10 +10,7 @@ use crate::once::{MAX_KEYS, Once, Recall};
 use crate::sabotage::{self, Variant};
 
 /// Replicas whose contexts have room for all nodes and for the latest keys.
-const LIMITS: SiblingLimits = SiblingLimits {
-    max_actors: NODES,
-    ..NO_LIMITS
-};
+const LIMITS: SiblingLimits = SiblingLimits { max_actors: NODES, ..NO_LIMITS };
 
 /// The writes by number, each with what its client had seen.
 type Known = BTreeMap<usize, BTreeSet<usize>>;
@@ -69,9 +66,8 @@ impl World {
         let replica = &mut self.replicas[node];
         let wanted = wanted(&replica.row.set, &mutation);
         let older = replica.older.iter().copied();
-        let older: Vec<OlderKey> = older
-            .filter(|older| wanted.contains(&older.once.key()))
-            .collect();
+        let older: Vec<OlderKey> =
+            older.filter(|older| wanted.contains(&older.once.key())).collect();
         let row = replica.row.clone();
         let (made, outcome, let_go) = apply_knowing(Some(row), &older, mutation);
         if let Some(row) = made {
@@ -115,19 +111,12 @@ impl World {
             fresh_epoch: Epoch(node as u64 + 1),
         };
         let limits = LIMITS;
-        let mutation = Mutation::Write {
-            draft,
-            minting,
-            limits,
-        };
+        let mutation = Mutation::Write { draft, minting, limits };
         let Outcome::Written(written) = self.change(node, mutation) else {
             panic!("nothing is refused");
         };
         if was_heard {
-            assert_eq!(
-                self.replicas[node].row, before,
-                "write {write} is made again"
-            );
+            assert_eq!(self.replicas[node].row, before, "write {write} is made again");
         }
         self.replicas[node].heard.insert(write);
         self.deltas.push((written.delta, write));
@@ -205,9 +194,8 @@ impl World {
             }
         }
         let replaced: BTreeSet<usize> = self.seen.values().flatten().copied().collect();
-        let living: BTreeSet<usize> = (0..self.requests.len())
-            .filter(|write| !replaced.contains(write))
-            .collect();
+        let living: BTreeSet<usize> =
+            (0..self.requests.len()).filter(|write| !replaced.contains(write)).collect();
         for node in 0..NODES {
             assert_eq!(self.living(node), living, "at {node}");
             assert_eq!(self.replicas[node].row.set, self.replicas[0].row.set);

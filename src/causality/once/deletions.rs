@@ -19,20 +19,12 @@ struct Replica {
 }
 
 fn replicas() -> [Replica; 3] {
-    ["a", "b", "c"].map(|name| Replica {
-        name,
-        row: Row::default(),
-    })
+    ["a", "b", "c"].map(|name| Replica { name, row: Row::default() })
 }
 
 impl Replica {
     fn minting(&self) -> Minting {
-        Minting {
-            node: NodeId::of(self.name),
-            incarnation: 1,
-            now_us: 1,
-            fresh_epoch: Epoch(5),
-        }
+        Minting { node: NodeId::of(self.name), incarnation: 1, now_us: 1, fresh_epoch: Epoch(5) }
     }
 
     fn numbers(&self) -> BTreeSet<u8> {

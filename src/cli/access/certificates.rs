@@ -67,10 +67,7 @@ fn params(hosts: &[String], name: &str, days: i64) -> Result<CertificateParams, 
 impl Authority {
     /// The authority in this folder, made if there is none.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
-        let file = |source| CliError::File {
-            path: dir.to_owned(),
-            source,
-        };
+        let file = |source| CliError::File { path: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(file)?;
         let certificate = dir.join(format!("{AUTHORITY}.pem"));
         let key = dir.join(format!("{AUTHORITY}.key"));
@@ -86,10 +83,7 @@ impl Authority {
         let read = |path: &Path| std::fs::read_to_string(path).map_err(file);
         let pair = KeyPair::from_pem(&read(&key)?).map_err(failed)?;
         let issuer = Issuer::from_ca_cert_pem(&read(&certificate)?, pair).map_err(failed)?;
-        Ok(Authority {
-            dir: dir.to_owned(),
-            issuer,
-        })
+        Ok(Authority { dir: dir.to_owned(), issuer })
     }
 
     /// The file with the authority's certificate.
@@ -112,11 +106,7 @@ impl Authority {
         let pair = KeyPair::generate().map_err(failed)?;
         let made = params.signed_by(&pair, &self.issuer).map_err(failed)?;
         let [certificate, key] = ["pem", "key"].map(|end| self.dir.join(format!("{name}.{end}")));
-        let write = if renews {
-            files::replace
-        } else {
-            files::create
-        };
+        let write = if renews { files::replace } else { files::create };
         write(&certificate, &made.pem())?;
         write(&key, &pair.serialize_pem())?;
         Ok([certificate, key])
@@ -153,9 +143,7 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             .split(',')
             .map(|host| {
                 let host = host.trim();
-                let address = host
-                    .strip_prefix('[')
-                    .and_then(|host| host.strip_suffix(']'));
+                let address = host.strip_prefix('[').and_then(|host| host.strip_suffix(']'));
                 address.unwrap_or(host).to_owned()
             })
             .filter(|host| !host.is_empty())

@@ -90,10 +90,7 @@ impl Closed {
                 tokio::time::sleep(POLL).await;
             }
             let made = loop {
-                match keeper
-                    .make(&serde_json::json!({"name": "dev", "allow": everything}))
-                    .await
-                {
+                match keeper.make(&serde_json::json!({"name": "dev", "allow": everything})).await {
                     Ok(made) => break made,
                     Err(error) if error.exit_code() == super::super::error::UNAVAILABLE => {
                         tokio::time::sleep(POLL).await;
@@ -113,10 +110,6 @@ impl Closed {
             );
             files::create(&curl, &text)?;
         }
-        Ok(Secure {
-            access: known.with_key(&key)?,
-            curl,
-            files: [key_file, self.authorities],
-        })
+        Ok(Secure { access: known.with_key(&key)?, curl, files: [key_file, self.authorities] })
     }
 }

@@ -40,18 +40,12 @@ pub fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     // An earlier write may have been interrupted and have left this file.
     let _none = std::fs::remove_file(beside);
     create(beside, text)?;
-    std::fs::rename(beside, path).map_err(|source| CliError::File {
-        path: path.to_owned(),
-        source,
-    })
+    std::fs::rename(beside, path).map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
 /// Adds a line to an existing file, whose last line may lack its end.
 pub fn append(path: &Path, line: &str) -> Result<(), CliError> {
-    let failed = |source| CliError::File {
-        path: path.to_owned(),
-        source,
-    };
+    let failed = |source| CliError::File { path: path.to_owned(), source };
     let bytes = std::fs::read(path).map_err(failed)?;
     let Ok(Cow::Borrowed(there)) = text::as_utf8(&bytes) else {
         let utf16 = "it is UTF-16; save it as UTF-8 first";
@@ -59,11 +53,7 @@ pub fn append(path: &Path, line: &str) -> Result<(), CliError> {
     };
     let ends = there.is_empty() || there.ends_with(b"\n");
     let before = if ends { "" } else { "\n" };
-    write(
-        path,
-        OpenOptions::new().append(true),
-        &format!("{before}{line}"),
-    )
+    write(path, OpenOptions::new().append(true), &format!("{before}{line}"))
 }
 
 #[cfg(test)]

@@ -38,10 +38,7 @@ fn folder() -> Option<PathBuf> {
 
 /// Makes the folder, or checks an existing one, and deletes old files if it is too large.
 fn make(folder: &Path) -> io::Result<()> {
-    fs::DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(folder)?;
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     // This fails if the folder belongs to another user or cannot be written.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
     if fs::metadata(folder)?.uid() != rustix::process::geteuid().as_raw() {
@@ -84,9 +81,7 @@ mod tests {
         }
         make(&folder).expect("it is there");
         let left = fs::read_dir(&folder).expect("the folder");
-        let mut left: Vec<_> = left
-            .map(|entry| entry.expect("a file").file_name())
-            .collect();
+        let mut left: Vec<_> = left.map(|entry| entry.expect("a file").file_name()).collect();
         left.sort();
         assert_eq!(left, ["0", "1", "2"]);
         assert_eq!(fs::metadata(&folder).expect("it").mode() & 0o777, 0o700);

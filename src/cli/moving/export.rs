@@ -88,9 +88,8 @@ impl Source<'_> {
             }
             false => {
                 let list = Request::get(format!("{}/items", path_of(table))).query("limit", "1000");
-                let list = next
-                    .iter()
-                    .fold(list, |list, it| list.query("cursor", it.trim_matches('"')));
+                let list =
+                    next.iter().fold(list, |list, it| list.query("cursor", it.trim_matches('"')));
                 patiently(|| async { expect_success(self.client.send(list.clone()).await?) })
                     .await?
             }
@@ -110,27 +109,17 @@ impl Source<'_> {
     fn of_listed(&self, item: &str) -> Result<Record, String> {
         type Members<'j> = BTreeMap<String, &'j RawValue>;
         let mut listed: Members<'_> = serde_json::from_str(item).map_err(|it| it.to_string())?;
-        let key = listed
-            .get("partition_key")
-            .map_or("with a binary key", |key| key.get());
+        let key = listed.get("partition_key").map_or("with a binary key", |key| key.get());
         if !listed.contains_key("value") && !listed.contains_key("value_base64") {
             return Err(format!(
                 "the item {key} has siblings that nobody folded; settle them first"
             ));
         }
         if self.args.partition_key.is_none() {
-            let kept = [
-                "partition_key",
-                "sort_key",
-                "value",
-                "content_type",
-                "expires",
-            ];
+            let kept = ["partition_key", "sort_key", "value", "content_type", "expires"];
             listed.retain(|name, _| kept.contains(&name.trim_end_matches("_base64")));
         } else {
-            let value = listed
-                .get("value")
-                .and_then(|it| serde_json::from_str(it.get()).ok());
+            let value = listed.get("value").and_then(|it| serde_json::from_str(it.get()).ok());
             let no_object =
                 || format!("the item {key} is no JSON object; leave out --partition-key");
             let mut value: Members<'_> = value.ok_or_else(no_object)?;
@@ -167,10 +156,9 @@ impl Source<'_> {
 /// The lines of a page. Those of a CSV file begin with the columns if it is the first.
 fn lines(records: Vec<Record>, format: Format, reached: &Reached) -> Result<Vec<u8>, String> {
     let line = |record: Record| match format {
-        Format::Dynamodb => Ok(format!(
-            "{{\"Item\":{}}}\n",
-            json::write_item(&record.attributes()?)
-        )),
+        Format::Dynamodb => {
+            Ok(format!("{{\"Item\":{}}}\n", json::write_item(&record.attributes()?)))
+        }
         _ => Ok::<_, String>(record.json() + "\n"),
     };
     if format != Format::Csv {
@@ -186,21 +174,14 @@ fn lines(records: Vec<Record>, format: Format, reached: &Reached) -> Result<Vec<
     ];
     for record in records {
         let mut item: Attributes = record.attributes()?;
-        let cells = reached
-            .columns
-            .iter()
-            .map(|name| item.remove(name).as_ref().map(plain::text));
+        let cells = reached.columns.iter().map(|name| item.remove(name).as_ref().map(plain::text));
         rows.push(cells.map(Option::unwrap_or_default).collect());
         if let Some(name) = item.keys().next() {
-            return Err(format!(
-                "an item got {name:?} meanwhile, which has no column; begin anew"
-            ));
+            return Err(format!("an item got {name:?} meanwhile, which has no column; begin anew"));
         }
     }
     let mut writer = csv::Writer::from_writer(Vec::new());
-    rows.iter()
-        .try_for_each(|row| writer.write_record(row))
-        .map_err(|it| it.to_string())?;
+    rows.iter().try_for_each(|row| writer.write_record(row)).map_err(|it| it.to_string())?;
     writer.into_inner().map_err(|it| it.to_string())
 }
 
@@ -213,16 +194,12 @@ fn gzipped(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
 
 /// Makes the folder of an export as DynamoDB has it, and returns the file for the items.
 async fn folder(source: &Source<'_>) -> Result<PathBuf, CliError> {
-    let (data, described) = (
-        source.args.path.join("data"),
-        source.args.path.join("describe-table.json"),
-    );
+    let (data, described) =
+        (source.args.path.join("data"), source.args.path.join("describe-table.json"));
     std::fs::create_dir_all(&data).map_err(at(&data))?;
     if source.is_dynamodb {
         let body = json!({"TableName": source.args.table}).to_string();
-        let table: Value = dynamodb(&source.client, "DescribeTable", &body)
-            .await?
-            .json()?;
+        let table: Value = dynamodb(&source.client, "DescribeTable", &body).await?.json()?;
         std::fs::write(&described, format!("{table:#}\n")).map_err(at(&described))?;
     }
     Ok(data.join("items.json.gz"))
@@ -231,18 +208,14 @@ async fn folder(source: &Source<'_>) -> Result<PathBuf, CliError> {
 /// What the files get.
 fn format(args: &ExportArgs, is_dynamodb: bool) -> Result<Format, CliError> {
     let name = args.path.to_string_lossy().to_lowercase();
-    let format = args
-        .format
-        .unwrap_or(match name.trim_end_matches(".gz").rsplit('.').next() {
-            Some("csv") => Format::Csv,
-            Some("ndjson" | "jsonl") => Format::Ndjson,
-            _ if is_dynamodb => Format::Dynamodb,
-            _ => Format::Ndjson,
-        });
+    let format = args.format.unwrap_or(match name.trim_end_matches(".gz").rsplit('.').next() {
+        Some("csv") => Format::Csv,
+        Some("ndjson" | "jsonl") => Format::Ndjson,
+        _ if is_dynamodb => Format::Dynamodb,
+        _ => Format::Ndjson,
+    });
     if !is_dynamodb && format != Format::Ndjson && args.partition_key.is_none() {
-        return Err(wrong(
-            "this format needs --partition-key, the field that gets an item's key",
-        ));
+        return Err(wrong("this format needs --partition-key, the field that gets an item's key"));
     }
     Ok(format)
 }
@@ -250,11 +223,7 @@ fn format(args: &ExportArgs, is_dynamodb: bool) -> Result<Format, CliError> {
 /// The note of this export, and how far an earlier attempt has come.
 fn begin(args: &ExportArgs, table: &Value) -> Result<(Note, Reached), CliError> {
     let note = Note {
-        path: args
-            .path
-            .components()
-            .as_path()
-            .with_added_extension("export"),
+        path: args.path.components().as_path().with_added_extension("export"),
         task: json!([format!("{args:?}"), table]),
     };
     let reached = match note.read().and_then(|it| serde_json::from_value(it).ok()) {
@@ -274,44 +243,26 @@ pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
     let (output, client) = (common.output(), common.client()?);
     let table: Value = expect_success(client.get(&path_of(&args.table)).await?)?.json()?;
     let (args, is_dynamodb) = (&args, table["api"] == "dynamodb");
-    let source = Source {
-        client,
-        args,
-        is_dynamodb,
-    };
+    let source = Source { client, args, is_dynamodb };
     let format = format(args, is_dynamodb)?;
     let (note, mut reached) = begin(args, &table)?;
     if format == Format::Csv && reached.bytes == 0 {
         reached.columns = source.columns().await?;
     }
     note.write(json!(reached))?;
-    let path = if format == Format::Dynamodb {
-        folder(&source).await?
-    } else {
-        args.path.clone()
-    };
-    let file = std::fs::File::options()
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .open(&path);
+    let path = if format == Format::Dynamodb { folder(&source).await? } else { args.path.clone() };
+    let file = std::fs::File::options().write(true).create(true).truncate(false).open(&path);
     let mut file = file.map_err(at(&path))?;
-    file.set_len(reached.bytes)
-        .and_then(|()| file.seek(SeekFrom::End(0)))
-        .map_err(at(&path))?;
+    file.set_len(reached.bytes).and_then(|()| file.seek(SeekFrom::End(0))).map_err(at(&path))?;
     let bar = progress(&output, "reading", None).with_position(reached.items);
     loop {
         let (records, next) = source.page(reached.next.as_deref()).await?;
-        let (items, mut bytes) = (
-            records.len() as u64,
-            lines(records, format, &reached).map_err(wrong)?,
-        );
+        let (items, mut bytes) =
+            (records.len() as u64, lines(records, format, &reached).map_err(wrong)?);
         if path.extension().is_some_and(|it| it == "gz") {
             bytes = gzipped(&bytes).map_err(at(&path))?;
         }
-        file.write_all(&bytes)
-            .and_then(|()| file.sync_data())
-            .map_err(at(&path))?;
+        file.write_all(&bytes).and_then(|()| file.sync_data()).map_err(at(&path))?;
         (reached.items, reached.bytes) =
             (reached.items + items, reached.bytes + bytes.len() as u64);
         bar.set_position(reached.items);
@@ -325,10 +276,8 @@ pub async fn run(common: &Common, args: ExportArgs) -> Result<(), CliError> {
     note.end()?;
     match output.json {
         true => output.json(&json!({"table": args.table, "items": reached.items, "file": path})),
-        false => output.line(&format!(
-            "{} items were written to {}",
-            reached.items,
-            path.display()
-        )),
+        false => {
+            output.line(&format!("{} items were written to {}", reached.items, path.display()))
+        }
     }
 }

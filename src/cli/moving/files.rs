@@ -53,9 +53,7 @@ pub struct Files {
 
 /// The table in the output of `describe-table`; none if the file is something else.
 pub fn description(path: &Path) -> Option<serde_json::Value> {
-    std::fs::metadata(path)
-        .ok()
-        .filter(|found| found.len() <= MAX_DESCRIPTION_BYTES)?;
+    std::fs::metadata(path).ok().filter(|found| found.len() <= MAX_DESCRIPTION_BYTES)?;
     let bytes = std::fs::read(path).ok()?;
     let mut all: serde_json::Value = serde_json::from_slice(&text::as_utf8(&bytes).ok()?).ok()?;
     Some(all.get_mut("Table")?.take()).filter(|table| table["KeySchema"].is_array())
@@ -63,25 +61,14 @@ pub fn description(path: &Path) -> Option<serde_json::Value> {
 
 /// What a file's name ends with, before `.gz`.
 fn extension(path: &Path) -> String {
-    let name = path
-        .file_name()
-        .unwrap_or_default()
-        .to_string_lossy()
-        .to_lowercase();
-    name.trim_end_matches(".gz")
-        .rsplit('.')
-        .next()
-        .unwrap_or_default()
-        .to_owned()
+    let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
+    name.trim_end_matches(".gz").rsplit('.').next().unwrap_or_default().to_owned()
 }
 
 impl Files {
     /// A file, or the files with items in and below a folder, by their names.
     pub fn of(path: &Path) -> Result<Self, CliError> {
-        let mut files = Files {
-            all: Vec::new(),
-            description: None,
-        };
+        let mut files = Files { all: Vec::new(), description: None };
         match std::fs::metadata(path).map_err(at(path))? {
             found if found.is_dir() => files.look_in(path)?,
             found if found.is_file() => files.all.push(path.to_owned()),
@@ -106,10 +93,7 @@ impl Files {
     fn look_in(&mut self, folder: &Path) -> Result<(), CliError> {
         for entry in std::fs::read_dir(folder).map_err(at(folder))? {
             let entry = entry.map_err(at(folder))?;
-            let (path, name) = (
-                entry.path(),
-                entry.file_name().to_string_lossy().into_owned(),
-            );
+            let (path, name) = (entry.path(), entry.file_name().to_string_lossy().into_owned());
             if name.starts_with('.') || name.starts_with("manifest-") {
                 continue;
             }
@@ -128,11 +112,7 @@ impl Files {
 /// The text of a file, in UTF-8 and without a mark.
 fn open(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
     let mut file: Box<dyn BufRead> = Box::new(BufReader::new(File::open(path).map_err(at(path))?));
-    if file
-        .fill_buf()
-        .map_err(at(path))?
-        .starts_with(&[0x1f, 0x8b])
-    {
+    if file.fill_buf().map_err(at(path))?.starts_with(&[0x1f, 0x8b]) {
         file = Box::new(BufReader::new(MultiGzDecoder::new(file)));
     }
     match file.fill_buf().map_err(at(path))? {
@@ -156,9 +136,7 @@ pub type Records = Box<dyn Iterator<Item = (u64, Result<Record, String>)>>;
 /// The records of a file. Without a format, its name says whether it is CSV, and each line which JSON it is.
 pub fn records(path: &Path, format: Option<Format>) -> Result<Records, CliError> {
     let mut file = open(path)?;
-    if format.map_or(["csv", "tsv"].contains(&&*extension(path)), |it| {
-        it == Format::Csv
-    }) {
+    if format.map_or(["csv", "tsv"].contains(&&*extension(path)), |it| it == Format::Csv) {
         return rows(file).map_err(|why| wrong(format_args!("{}: {why}", path.display())));
     }
     let lines = std::iter::from_fn(move || {
@@ -168,12 +146,11 @@ pub fn records(path: &Path, format: Option<Format>) -> Result<Records, CliError>
             read => Some(read.map(|_| line).map_err(|error| error.to_string())),
         }
     });
-    let lines = (1..)
-        .zip(lines)
-        .filter(|(_, line)| !line.as_ref().is_ok_and(|it| it.trim().is_empty()));
-    Ok(Box::new(lines.map(move |(number, line)| {
-        (number, line.and_then(|it| record(it.trim(), format)))
-    })))
+    let lines =
+        (1..).zip(lines).filter(|(_, line)| !line.as_ref().is_ok_and(|it| it.trim().is_empty()));
+    Ok(Box::new(
+        lines.map(move |(number, line)| (number, line.and_then(|it| record(it.trim(), format)))),
+    ))
 }
 
 fn record(line: &str, format: Option<Format>) -> Result<Record, String> {
@@ -188,8 +165,7 @@ fn record(line: &str, format: Option<Format>) -> Result<Record, String> {
         _ if !line.starts_with('{') => Err(advice.to_owned()),
         (Ok(Exported { item }), None | Some(Format::Dynamodb)) => {
             let item = json::read_item(item.get().as_bytes());
-            item.map(Record::Attributes)
-                .map_err(kinfold_dynamodb::in_words)
+            item.map(Record::Attributes).map_err(kinfold_dynamodb::in_words)
         }
         (Err(error), Some(Format::Dynamodb)) => {
             Err(format!("it is not like {{\"Item\":{{…}}}}: {error}"))
@@ -204,23 +180,15 @@ fn record(line: &str, format: Option<Format>) -> Result<Record, String> {
 /// The rows of a CSV file. Each cell is a string, and an empty one is no attribute, as at Amazon.
 fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
     let first = file.fill_buf().map_err(|error| error.to_string())?;
-    let first = first
-        .trim_ascii_start()
-        .split(|byte| b"\r\n".contains(byte))
-        .next()
-        .unwrap_or_default();
+    let first =
+        first.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
     // What is in quotes separates nothing.
     let bare = || first.split(|byte| *byte == b'"').step_by(2).flatten();
-    let separator = b"|\t;,"
-        .iter()
-        .max_by_key(|it| bare().filter(|byte| byte == it).count());
+    let separator = b"|\t;,".iter().max_by_key(|it| bare().filter(|byte| byte == it).count());
     // Excel may say it in a line of its own.
     let said = usize::from(first.starts_with(b"sep="));
     let mut reader = csv::ReaderBuilder::new();
-    reader
-        .delimiter(*separator.unwrap_or(&b','))
-        .has_headers(false)
-        .flexible(true);
+    reader.delimiter(*separator.unwrap_or(&b',')).has_headers(false).flexible(true);
     let is_empty = |row: &csv::StringRecord| row.iter().all(|cell| cell.trim().is_empty());
     let rows = reader.from_reader(file).into_records().skip(said);
     let mut rows = rows.filter(move |row| !row.as_ref().is_ok_and(is_empty));
@@ -238,29 +206,21 @@ fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
         ));
     }
     let item = move |row: csv::StringRecord| {
-        let cells = row
-            .iter()
-            .map(|cell| cell.strip_prefix(' ').filter(|_| is_spaced).unwrap_or(cell));
+        let cells =
+            row.iter().map(|cell| cell.strip_prefix(' ').filter(|_| is_spaced).unwrap_or(cell));
         let cells = cells.enumerate().filter(|(_, cell)| !cell.is_empty());
         let cells =
-            cells.map(
-                |(place, cell)| match names.get(place).filter(|name| !name.is_empty()) {
-                    Some(name) => Ok((name.clone(), Value::String(cell.to_owned()))),
-                    None => Err(format!(
-                        "column {} has no name; the first line has to name all columns",
-                        place + 1
-                    )),
-                },
-            );
+            cells.map(|(place, cell)| match names.get(place).filter(|name| !name.is_empty()) {
+                Some(name) => Ok((name.clone(), Value::String(cell.to_owned()))),
+                None => Err(format!(
+                    "column {} has no name; the first line has to name all columns",
+                    place + 1
+                )),
+            });
         cells.collect::<Result<_, _>>().map(Record::Attributes)
     };
     Ok(Box::new(rows.map(move |row| {
-        let position = row
-            .as_ref()
-            .map_or_else(csv::Error::position, csv::StringRecord::position);
-        (
-            position.map_or(0, csv::Position::line),
-            row.map_err(why).and_then(&item),
-        )
+        let position = row.as_ref().map_or_else(csv::Error::position, csv::StringRecord::position);
+        (position.map_or(0, csv::Position::line), row.map_err(why).and_then(&item))
     })))
 }

@@ -84,12 +84,7 @@ fn typed(key: &Key, value: &Attribute) -> Result<Attribute, String> {
         _ => matches!(value, Attribute::String(_) | Attribute::Number(_))
             .then_some(Attribute::String(text.clone())),
     };
-    typed.ok_or_else(|| {
-        format!(
-            "{} is {text}, but a key of the type {}",
-            key.name, key.type_name
-        )
-    })
+    typed.ok_or_else(|| format!("{} is {text}, but a key of the type {}", key.name, key.type_name))
 }
 
 fn lacks<'n>(name: &str, has: impl Iterator<Item = &'n String>) -> String {
@@ -108,10 +103,7 @@ impl Target {
             serde_json::from_str(&json).map_err(|it| it.to_string())?;
         let mut request = BTreeMap::from([("table", plain::quoted(&args.table))]);
         for (field, name) in fields.iter().zip(["partition_key", "sort_key"]) {
-            let key = members
-                .get(field)
-                .ok_or_else(|| lacks(field, members.keys()))?
-                .get();
+            let key = members.get(field).ok_or_else(|| lacks(field, members.keys()))?.get();
             request.insert(
                 name,
                 match key.as_bytes() {
@@ -125,16 +117,10 @@ impl Target {
                 },
             );
         }
-        let keys = [
-            "partition_key",
-            "partition_key_base64",
-            "sort_key",
-            "sort_key_base64",
-        ];
+        let keys = ["partition_key", "partition_key_base64", "sort_key", "sort_key_base64"];
         if fields.is_empty() {
             let listed =
-                keys.into_iter()
-                    .chain(["value", "value_base64", "content_type", "expires"]);
+                keys.into_iter().chain(["value", "value_base64", "content_type", "expires"]);
             request.extend(
                 listed.filter_map(|name| Some((name, members.get(name)?.get().to_owned()))),
             );
@@ -149,50 +135,34 @@ impl Target {
         if key[..2] == ["", ""] {
             return Err("say with --partition-key which field is an item's key".to_owned());
         }
-        let members = request
-            .iter()
-            .map(|(name, json)| format!("\"{name}\":{json}"));
+        let members = request.iter().map(|(name, json)| format!("\"{name}\":{json}"));
         Ok((key.join(","), members.collect::<Vec<_>>().join(",")))
     }
 
     fn of_dynamodb(shape: &Shape, record: Record) -> Result<Ready, String> {
         let mut item = record.attributes()?;
-        for key in shape
-            .keys
-            .iter()
-            .chain(shape.indexes.iter().flat_map(|it| it.keys.iter()))
-        {
-            if let Some(value) = item
-                .get_mut(&key.name)
-                .filter(|it| it.type_name() != key.type_name)
+        for key in shape.keys.iter().chain(shape.indexes.iter().flat_map(|it| it.keys.iter())) {
+            if let Some(value) =
+                item.get_mut(&key.name).filter(|it| it.type_name() != key.type_name)
             {
                 *value = typed(key, value)?;
             }
         }
         let mut keys = Vec::new();
         for (key, most) in shape.keys.iter().zip(MAX_KEY_BYTES) {
-            let value = item
-                .get(&key.name)
-                .ok_or_else(|| lacks(&key.name, item.keys()))?;
+            let value = item.get(&key.name).ok_or_else(|| lacks(&key.name, item.keys()))?;
             if !(1..=most).contains(&value.size()) {
-                return Err(format!(
-                    "the key {} has to have 1 to {most} bytes",
-                    key.name
-                ));
+                return Err(format!("the key {} has to have 1 to {most} bytes", key.name));
             }
             keys.push(plain::text(value));
         }
-        shape
-            .check_indexes(&item, None)
-            .map_err(kinfold_dynamodb::in_words)?;
+        shape.check_indexes(&item, None).map_err(kinfold_dynamodb::in_words)?;
         match size_of_item(&item) {
             0..=MAX_ITEM_BYTES if !item.contains_key("") => {
                 Ok((format!("{keys:?}"), json::write_item(&item)))
             }
             0..=MAX_ITEM_BYTES => Err("an attribute has no name".to_owned()),
-            bytes => Err(format!(
-                "the item has {bytes} bytes, and may have {MAX_ITEM_BYTES}"
-            )),
+            bytes => Err(format!("the item has {bytes} bytes, and may have {MAX_ITEM_BYTES}")),
         }
     }
 
@@ -202,20 +172,17 @@ impl Target {
         files: &'a Files,
         args: &'a ImportArgs,
     ) -> impl Iterator<Item = Result<Ready, CliError>> {
-        files
-            .all
-            .iter()
-            .flat_map(move |path| -> Box<dyn Iterator<Item = _>> {
-                match files::records(path, args.format) {
-                    Err(error) => Box::new([Err(error)].into_iter()),
-                    Ok(records) => Box::new(records.map(move |(line, record)| {
-                        let ready = record.and_then(|record| self.ready(record, args));
-                        ready.map_err(|why| {
-                            wrong(format_args!("{}, line {line}: {why}", path.display()))
-                        })
-                    })),
-                }
-            })
+        files.all.iter().flat_map(move |path| -> Box<dyn Iterator<Item = _>> {
+            match files::records(path, args.format) {
+                Err(error) => Box::new([Err(error)].into_iter()),
+                Ok(records) => Box::new(records.map(move |(line, record)| {
+                    let ready = record.and_then(|record| self.ready(record, args));
+                    ready.map_err(|why| {
+                        wrong(format_args!("{}, line {line}: {why}", path.display()))
+                    })
+                })),
+            }
+        })
     }
 }
 
@@ -228,10 +195,7 @@ fn creation(name: &str, described: &Value) -> String {
         "LocalSecondaryIndexes",
         "StreamSpecification",
     ];
-    let mut request: Value = kept
-        .into_iter()
-        .map(|it| (it, described[it].clone()))
-        .collect();
+    let mut request: Value = kept.into_iter().map(|it| (it, described[it].clone())).collect();
     request["TableName"] = json!(name);
     match described["ProvisionedThroughput"]["ReadCapacityUnits"].as_u64() {
         Some(1..) => request["ProvisionedThroughput"] = described["ProvisionedThroughput"].clone(),
@@ -255,32 +219,22 @@ async fn target(
     let mut table: Value = expect_success(reply)?.json()?;
     if let Ok(shape) = serde_json::from_value(table["schema"]["shape"].take()) {
         return match args.partition_key.is_some() || args.operations {
-            true => Err(wrong(
-                "a table of the DynamoDB API knows its keys, and takes no operations",
-            )),
+            true => {
+                Err(wrong("a table of the DynamoDB API knows its keys, and takes no operations"))
+            }
             false => Ok((Target::DynamoDb(shape), making.is_some())),
         };
     }
-    let mut fields: Vec<String> = args
-        .partition_key
-        .iter()
-        .chain(&args.sort_key)
-        .cloned()
-        .collect();
+    let mut fields: Vec<String> =
+        args.partition_key.iter().chain(&args.sort_key).cloned().collect();
     if let (true, Some(described)) = (fields.is_empty(), described) {
-        fields.extend(
-            list(described, "KeySchema")
-                .iter()
-                .map(|key| cell(&key["AttributeName"])),
-        );
+        fields.extend(list(described, "KeySchema").iter().map(|key| cell(&key["AttributeName"])));
     }
     match (fields.len(), table["sort_keys"] == true) {
-        (1, true) => Err(wrong(
-            "the table has sort keys: say with --sort-key which field has them",
-        )),
-        (2, false) => Err(wrong(
-            "the items have sort keys: make the table with --sort-keys",
-        )),
+        (1, true) => {
+            Err(wrong("the table has sort keys: say with --sort-key which field has them"))
+        }
+        (2, false) => Err(wrong("the items have sort keys: make the table with --sort-keys")),
         _ => Ok((Target::Own(fields), false)),
     }
 }
@@ -301,23 +255,16 @@ async fn send(
         let told: Value = dynamodb(client, "BatchWriteItem", &body).await?.json()?;
         return match list(&told["UnprocessedItems"], table).len() {
             0 => Ok(()),
-            left => Err(not_now(
-                "unprocessed",
-                format!("{left} items were not written"),
-            )),
+            left => Err(not_now("unprocessed", format!("{left} items were not written"))),
         };
     }
     let request = Request::post("/v1/batch", format!("{{\"requests\":[{requests}]}}"));
-    let reply = client
-        .send(request.content_type("application/json")?)
-        .await?;
+    let reply = client.send(request.content_type("application/json")?).await?;
     if reply.problem().code != "batch_incomplete" {
         return expect_success(reply).map(drop);
     }
     let told: Value = reply.json()?;
-    let failed = list(&told, "answers")
-        .iter()
-        .find(|answer| answer["code"].is_string());
+    let failed = list(&told, "answers").iter().find(|answer| answer["code"].is_string());
     Err(CliError::refused_late(failed.unwrap_or(&told)))
 }
 
@@ -344,11 +291,7 @@ async fn write(
 
 /// The note of this import, which is another one if a file has changed.
 fn note(common: &Common, args: &ImportArgs, files: &Files) -> Note {
-    let state = |path| {
-        std::fs::metadata(path)
-            .ok()
-            .map(|it| (it.len(), it.modified().ok()))
-    };
+    let state = |path| std::fs::metadata(path).ok().map(|it| (it.len(), it.modified().ok()));
     let states: Vec<_> = files.all.iter().map(state).collect();
     let task = format!("{} {args:?} {states:?}", common.endpoint);
     Note {
@@ -361,26 +304,19 @@ pub async fn run(common: &Common, args: ImportArgs) -> Result<(), CliError> {
     let (output, client) = (common.output(), common.client()?);
     let mut files = Files::of(&args.path)?;
     if let Some(path) = &args.description {
-        let no = || {
-            wrong(format_args!(
-                "{} is not the output of describe-table",
-                path.display()
-            ))
-        };
+        let no = || wrong(format_args!("{} is not the output of describe-table", path.display()));
         files.description = Some(files::description(path).ok_or_else(no)?);
     }
     let (target, is_new) = target(&client, &args, files.description.as_ref()).await?;
     let bar = progress(&output, "checking", None);
-    bar.wrap_iter(target.items(&files, &args))
-        .try_for_each(|item| item.map(drop))?;
+    bar.wrap_iter(target.items(&files, &args)).try_for_each(|item| item.map(drop))?;
     let all = bar.position();
     bar.finish_and_clear();
     let note = note(common, &args, &files);
     let reached = note.read().filter(|_| !is_new).unwrap_or_default();
     let begun = reached["items"].as_u64().unwrap_or(0);
-    let run = reached["run"]
-        .as_u64()
-        .unwrap_or_else(|| crate::clock::Dice::from_system().next_u64());
+    let run =
+        reached["run"].as_u64().unwrap_or_else(|| crate::clock::Dice::from_system().next_u64());
     let bar = progress(&output, "writing", Some(all)).with_position(begun);
     let mut items = target.items(&files, &args).skip(begun as usize).peekable();
     while items.peek().is_some() {
@@ -395,10 +331,7 @@ pub async fn run(common: &Common, args: ImportArgs) -> Result<(), CliError> {
             };
             bytes += json.len();
             keys.insert(key);
-            round.push((
-                format!("{run:x}-{}", bar.position() + round.len() as u64),
-                json,
-            ));
+            round.push((format!("{run:x}-{}", bar.position() + round.len() as u64), json));
         }
         write(&client, &args, &target, round).await?;
         bar.inc(keys.len() as u64);

@@ -44,10 +44,7 @@ fn wrong(text: impl std::fmt::Display) -> CliError {
 }
 
 fn at(path: &Path) -> impl Fn(std::io::Error) -> CliError {
-    |source| CliError::File {
-        path: path.to_owned(),
-        source,
-    }
+    |source| CliError::File { path: path.to_owned(), source }
 }
 
 /// Sends something until it is not refused for the moment. It has to be safe to send twice.
@@ -86,10 +83,7 @@ async fn dynamodb(client: &Client, operation: &str, body: &str) -> Result<Reply,
         return Ok(reply);
     }
     let error: Value = reply.json().unwrap_or_default();
-    let Some((_, code)) = error["__type"]
-        .as_str()
-        .and_then(|name| name.split_once('#'))
-    else {
+    let Some((_, code)) = error["__type"].as_str().and_then(|name| name.split_once('#')) else {
         return expect_success(reply);
     };
     let detail = cell(error.get("message").unwrap_or(&error["Message"]));
@@ -150,7 +144,5 @@ fn progress(output: &Output, doing: &'static str, all: Option<u64>) -> ProgressB
         None => "{msg} {human_pos} items",
     };
     let style = ProgressStyle::with_template(template).expect("a template");
-    ProgressBar::with_draw_target(all, target)
-        .with_style(style)
-        .with_message(doing)
+    ProgressBar::with_draw_target(all, target).with_style(style).with_message(doing)
 }

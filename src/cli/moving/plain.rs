@@ -21,9 +21,7 @@ pub fn read(json: &str) -> Result<Attributes, String> {
 fn members(json: &str, level: usize) -> Result<Attributes, String> {
     let all: BTreeMap<String, &RawValue> =
         serde_json::from_str(json).map_err(|error| error.to_string())?;
-    all.into_iter()
-        .map(|(name, json)| Ok((name, value(json.get(), level)?)))
-        .collect()
+    all.into_iter().map(|(name, json)| Ok((name, value(json.get(), level)?))).collect()
 }
 
 fn value(json: &str, level: usize) -> Result<Value, String> {
@@ -39,10 +37,7 @@ fn value(json: &str, level: usize) -> Result<Value, String> {
         b'"' => Value::String(serde_json::from_str(json).map_err(said)?),
         b't' | b'f' => Value::Boolean(json == "true"),
         b'n' => Value::Null,
-        _ => Value::Number(
-            json.parse()
-                .map_err(|_| format!("{json} is beyond 38 digits"))?,
-        ),
+        _ => Value::Number(json.parse().map_err(|_| format!("{json} is beyond 38 digits"))?),
     })
 }
 
@@ -52,9 +47,7 @@ pub fn quoted(text: &str) -> String {
 
 /// The JSON object of these attributes.
 pub fn write(item: &Attributes) -> String {
-    let all = item
-        .iter()
-        .map(|(name, value)| format!("{}:{}", quoted(name), json(value)));
+    let all = item.iter().map(|(name, value)| format!("{}:{}", quoted(name), json(value)));
     format!("{{{}}}", all.collect::<Vec<_>>().join(","))
 }
 

@@ -126,9 +126,7 @@ fn at(path: &Path) -> impl FnOnce(io::Error) -> BuildError {
 fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     let dir = args.dir.canonicalize().map_err(at(&args.dir))?;
     if !dir.join("Cargo.toml").is_file() {
-        return Err(BuildError::NoCrate {
-            dir: args.dir.clone(),
-        });
+        return Err(BuildError::NoCrate { dir: args.dir.clone() });
     }
     // The compiler comes first: without one, nothing else matters.
     let toolchain = toolchain::find(&dir)?;
@@ -137,10 +135,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     let core = fs::read(&core).map_err(at(&core))?;
 
     let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
-    let invalid = |source| BuildError::Invalid {
-        name: package.name.clone(),
-        source,
-    };
+    let invalid = |source| BuildError::Invalid { name: package.name.clone(), source };
     let component = sandbox.encode(&core).map_err(invalid)?;
     // A node does the same with an upload, so that a bad module is refused here already.
     let loaded = sandbox.prepare(&component).map_err(invalid)?;
@@ -185,10 +180,7 @@ fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> Result<(), BuildError> {
 }
 
 fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
-    let unclear = |reason: String| BuildError::Metadata {
-        dir: dir.to_owned(),
-        reason,
-    };
+    let unclear = |reason: String| BuildError::Metadata { dir: dir.to_owned(), reason };
     let output = Command::new(&toolchain.cargo)
         .args(["metadata", "--no-deps", "--format-version", "1"])
         .current_dir(dir)
@@ -196,9 +188,7 @@ fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
         .output()
         .map_err(at(&toolchain.cargo))?;
     if !output.status.success() {
-        return Err(unclear(
-            String::from_utf8_lossy(&output.stderr).into_owned(),
-        ));
+        return Err(unclear(String::from_utf8_lossy(&output.stderr).into_owned()));
     }
     let metadata: Value =
         serde_json::from_slice(&output.stdout).map_err(|error| unclear(error.to_string()))?;
@@ -214,11 +204,7 @@ fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
         return Err(BuildError::NoCdylib { name });
     }
     let target_dir = metadata["target_directory"].as_str().unwrap_or_default();
-    Ok(Package {
-        name,
-        manifest,
-        target_dir: PathBuf::from(target_dir),
-    })
+    Ok(Package { name, manifest, target_dir: PathBuf::from(target_dir) })
 }
 
 /// Writes a program that cargo runs instead of the compiler. It runs the compiler with further
@@ -254,29 +240,17 @@ fn compile(
     command
         // `rustc` builds one crate type: together with an rlib there would be no LTO.
         .args(["rustc", "--release", "--lib", "--crate-type", "cdylib"])
-        .args([
-            "--target",
-            TARGET,
-            "--message-format",
-            "json-render-diagnostics",
-        ])
+        .args(["--target", TARGET, "--message-format", "json-render-diagnostics"])
         .args(&toolchain.arguments)
         .args(more)
-        .envs(
-            toolchain
-                .environment
-                .iter()
-                .map(|(key, value)| (key, value)),
-        )
+        .envs(toolchain.environment.iter().map(|(key, value)| (key, value)))
         .arg("--")
         .args(flags(own_folders(package, dir)))
         .env("RUSTC_WRAPPER", wrapper(toolchain, package)?)
         .current_dir(dir)
         .stdin(Stdio::null())
         .stdout(Stdio::piped());
-    let failed = || BuildError::Cargo {
-        name: package.name.clone(),
-    };
+    let failed = || BuildError::Cargo { name: package.name.clone() };
     let mut child = command.spawn().map_err(at(&toolchain.cargo))?;
     let mut made = None;
     if let Some(stdout) = child.stdout.take() {
@@ -303,11 +277,7 @@ fn artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
         return None;
     }
     let files = message["filenames"].as_array()?;
-    files
-        .iter()
-        .filter_map(Value::as_str)
-        .find(|file| file.ends_with(".wasm"))
-        .map(PathBuf::from)
+    files.iter().filter_map(Value::as_str).find(|file| file.ends_with(".wasm")).map(PathBuf::from)
 }
 
 /// A folder of this machine, and the name that replaces it in a module.
@@ -375,10 +345,7 @@ mod tests {
         let found = artifact(&message, Path::new("/a b/Cargo.toml"));
         assert_eq!(found, Some(PathBuf::from("/t/wish_list.wasm")));
         assert_eq!(artifact(&message, Path::new("/other/Cargo.toml")), None);
-        assert_eq!(
-            artifact(&json!({"reason": "build-finished"}), Path::new("/")),
-            None
-        );
+        assert_eq!(artifact(&json!({"reason": "build-finished"}), Path::new("/")), None);
     }
 
     #[test]
@@ -395,10 +362,7 @@ mod tests {
                 "--remap-path-prefix=/a b/wish-list/target=/target",
             ]
         );
-        let elsewhere = Package {
-            target_dir: PathBuf::from("/target"),
-            ..package
-        };
+        let elsewhere = Package { target_dir: PathBuf::from("/target"), ..package };
         assert_eq!(
             flags(own_folders(&elsewhere, Path::new("/a b/wish-list"))),
             [

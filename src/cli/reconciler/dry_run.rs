@@ -60,9 +60,7 @@ impl Module {
     fn of(text: String) -> Self {
         let path = Path::new(&text);
         let is_file = path.is_file()
-            || path
-                .extension()
-                .is_some_and(|extension| extension == "wasm")
+            || path.extension().is_some_and(|extension| extension == "wasm")
             || text.contains(std::path::MAIN_SEPARATOR);
         if is_file {
             Module::File(path.to_owned())
@@ -123,12 +121,10 @@ pub(super) async fn follow(client: &Client, request: Request) -> Result<Value, C
     let mut last = Value::Null;
     let mut broken = None;
     let reply = client
-        .lines(request, PATIENCE, |line| {
-            match serde_json::from_slice::<Value>(line) {
-                Ok(event) if event["event"] == "progress" => advance(&bar, &event),
-                Ok(event) => last = event,
-                Err(source) => broken = Some(source),
-            }
+        .lines(request, PATIENCE, |line| match serde_json::from_slice::<Value>(line) {
+            Ok(event) if event["event"] == "progress" => advance(&bar, &event),
+            Ok(event) => last = event,
+            Err(source) => broken = Some(source),
         })
         .await;
     bar.finish_and_clear();
@@ -198,11 +194,7 @@ pub fn expect_changed(output: &Output, reply: Reply) -> Result<Reply, CliError> 
 
 fn show(output: &Output, report: &Value, shown: &str) -> Result<(), CliError> {
     let candidate = &report["candidate"];
-    let stored = if candidate["stored"] == true {
-        ""
-    } else {
-        ", kept nowhere"
-    };
+    let stored = if candidate["stored"] == true { "" } else { ", kept nowhere" };
     output.line(&format!(
         "candidate  {shown} {} ({}{stored}): {}",
         short_digest(&candidate["digest"]),
@@ -221,13 +213,7 @@ fn show(output: &Output, report: &Value, shown: &str) -> Result<(), CliError> {
     output.line(&format!("present    {present}"))?;
     let replicas: Vec<String> = list(report, "replicas")
         .iter()
-        .map(|replica| {
-            format!(
-                "{} {}",
-                cell(&replica["node"]),
-                cell(&replica["partitions"])
-            )
-        })
+        .map(|replica| format!("{} {}", cell(&replica["node"]), cell(&replica["partitions"])))
         .collect();
     output.line(&format!(
         "read       {} items in {} of {} partitions (by replica: {}), {} ms",
@@ -304,22 +290,14 @@ fn costs(output: &Output, report: &Value) -> Result<(), CliError> {
         return Ok(());
     }
     output.line("")?;
-    let header = [
-        "module", "calls", "fuel p50", "p99", "max", "µs p50", "p99", "max",
-    ];
+    let header = ["module", "calls", "fuel p50", "p99", "max", "µs p50", "p99", "max"];
     output.table(&header, rows)
 }
 
 fn failures(output: &Output, report: &Value) -> Result<(), CliError> {
     let rows: Vec<Vec<String>> = list(report, "failures")
         .iter()
-        .map(|one| {
-            vec![
-                cell(&one["count"]),
-                cell(&one["reason"]),
-                cell(&one["fuel_max"]),
-            ]
-        })
+        .map(|one| vec![cell(&one["count"]), cell(&one["reason"]), cell(&one["fuel_max"])])
         .collect();
     if rows.is_empty() {
         return Ok(());
@@ -453,10 +431,7 @@ fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut
             }
             lines.push(format!("  {indent}]"));
         }
-        scalar => line(
-            differs(&|theirs| theirs == scalar),
-            format!("{name}{scalar}"),
-        ),
+        scalar => line(differs(&|theirs| theirs == scalar), format!("{name}{scalar}")),
     }
 }
 
@@ -480,10 +455,7 @@ mod tests {
         );
         assert!(!marked(mine.clone(), mine.clone()).contains('≠'));
         assert_eq!(marked(json!(3), json!(4)), "≠ 3");
-        assert_eq!(
-            marked(json!({"a": null}), json!({})),
-            "  {\n≠   a: null\n  }"
-        );
+        assert_eq!(marked(json!({"a": null}), json!({})), "  {\n≠   a: null\n  }");
         assert_eq!(marked(json!([1]), json!({"a": 1})), "≠ [\n≠   1\n  ]");
     }
 

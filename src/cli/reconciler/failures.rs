@@ -51,22 +51,11 @@ pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
     for table in &tables {
         let report = look(&client, &known, table).await?;
         let figure = |key: &str| report[key].as_u64().unwrap_or_default();
-        failed += ["failed", "unresolved", "unreadable"]
-            .map(figure)
-            .iter()
-            .sum::<u64>();
+        failed += ["failed", "unresolved", "unreadable"].map(figure).iter().sum::<u64>();
         tried += figure("sibling_sets") + figure("states");
         is_complete &= report["complete"] == true;
-        for kind in [
-            "unreadable_examples",
-            "failed_examples",
-            "unresolved_examples",
-        ] {
-            failures.extend(
-                output::list(&report, kind)
-                    .iter()
-                    .map(|one| failure(table, one)),
-            );
+        for kind in ["unreadable_examples", "failed_examples", "unresolved_examples"] {
+            failures.extend(output::list(&report, kind).iter().map(|one| failure(table, one)));
         }
     }
     if output.json {
@@ -96,11 +85,7 @@ pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
             args.name
         ));
     }
-    Err(CliError::Fails {
-        name: args.name,
-        failed,
-        tried,
-    })
+    Err(CliError::Fails { name: args.name, failed, tried })
 }
 
 /// Tries the table's version of the module on its items.
@@ -119,11 +104,7 @@ async fn look(client: &Client, known: &Value, table: &str) -> Result<Value, CliE
     });
     let request = Request::post(format!("{of_table}/dry-run"), body.to_string());
     let request = request.content_type("application/json")?;
-    tracing::debug!(
-        table,
-        digest = short_digest(digest),
-        "looking for items that fail"
-    );
+    tracing::debug!(table, digest = short_digest(digest), "looking for items that fail");
     dry_run::follow(client, request).await
 }
 
@@ -148,10 +129,7 @@ mod tests {
             "candidate": {"outcome": "failed", "reason": "refused: no pair"},
         });
         let told = failure("bags", &example);
-        assert_eq!(
-            (&told["item"], &told["why"]),
-            (&json!("ann/1"), &json!("refused: no pair"))
-        );
+        assert_eq!((&told["item"], &told["why"]), (&json!("ann/1"), &json!("refused: no pair")));
         let declined = failure("bags", &json!({"candidate": {"outcome": "unresolved"}}));
         assert_eq!(declined["why"], "it declines to decide");
     }

@@ -29,18 +29,7 @@ pub async fn run(common: &Common) -> Result<(), CliError> {
             ]
         })
         .collect();
-    output.table(
-        &[
-            "reconciler",
-            "kind",
-            "current",
-            "versions",
-            "laws",
-            "here",
-            "tables",
-        ],
-        rows,
-    )
+    output.table(&["reconciler", "kind", "current", "versions", "laws", "here", "tables"], rows)
 }
 
 /// How the module does on the node that answers, in a few words.

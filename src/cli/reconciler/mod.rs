@@ -99,11 +99,7 @@ fn short_digest(digest: &Value) -> String {
 
 /// The kind of a module, in a few words.
 fn kind(module: &Value) -> String {
-    let only = if module["strict_only"] == true {
-        ", strict"
-    } else {
-        ""
-    };
+    let only = if module["strict_only"] == true { ", strict" } else { "" };
     cell(&module["kind"]) + only
 }
 

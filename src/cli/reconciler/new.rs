@@ -73,11 +73,7 @@ pub struct NewArgs {
 #[derive(Debug, thiserror::Error)]
 pub enum NewError {
     #[error("{name:?} cannot name a crate: {reason}; try {suggestion:?}")]
-    Name {
-        name: String,
-        reason: &'static str,
-        suggestion: String,
-    },
+    Name { name: String, reason: &'static str, suggestion: String },
     #[error("{} is there already; nothing was written: name another folder with --path", path.display())]
     Exists { path: PathBuf },
     #[error("{}: {source}; nothing was written", path.display())]
@@ -130,11 +126,9 @@ pub fn run(common: &Common, args: NewArgs) -> Result<(), CliError> {
 fn check_name(name: &str) -> Result<(), NewError> {
     match fault(name) {
         None => Ok(()),
-        Some(reason) => Err(NewError::Name {
-            name: name.to_owned(),
-            reason,
-            suggestion: suggestion(name),
-        }),
+        Some(reason) => {
+            Err(NewError::Name { name: name.to_owned(), reason, suggestion: suggestion(name) })
+        }
     }
 }
 
@@ -234,9 +228,7 @@ fn make(folder: &Path, files: &[(String, String)]) -> Result<(), NewError> {
         let path = path.to_owned();
         move |source| NewError::Io { path, source }
     };
-    let exists = || NewError::Exists {
-        path: folder.to_owned(),
-    };
+    let exists = || NewError::Exists { path: folder.to_owned() };
     if folder.symlink_metadata().is_ok() && !is_empty_folder(folder) {
         return Err(exists());
     }
@@ -245,10 +237,8 @@ fn make(folder: &Path, files: &[(String, String)]) -> Result<(), NewError> {
         _ => Path::new("."),
     };
     fs::create_dir_all(parent).map_err(at(parent))?;
-    let draft = tempfile::Builder::new()
-        .prefix(".kinfold-new-")
-        .tempdir_in(parent)
-        .map_err(at(parent))?;
+    let draft =
+        tempfile::Builder::new().prefix(".kinfold-new-").tempdir_in(parent).map_err(at(parent))?;
     let whole = draft.path().join("crate");
     for (path, text) in files {
         let path = whole.join(path);
@@ -325,11 +315,7 @@ mod tests {
     /// Every placeholder of a template is replaced.
     #[test]
     fn no_placeholder_stays() {
-        let kinds = [
-            ModuleKind::Reconciler,
-            ModuleKind::DataType,
-            ModuleKind::StrictType,
-        ];
+        let kinds = [ModuleKind::Reconciler, ModuleKind::DataType, ModuleKind::StrictType];
         for (path, text) in kinds.into_iter().flat_map(|kind| files("wish-list", kind)) {
             if !path.starts_with("kinfold/") {
                 for placeholder in ["NAME", "KIND", "TRY", "STRICT", "VERSION"] {

@@ -98,10 +98,7 @@ fn unlawful(output: &Output, reply: &Reply, name: &str, file: &Path) -> Result<C
     }
     Ok(CliError::Unlawful {
         module: name.to_owned(),
-        law: problem["counterexample"]["law"]
-            .as_str()
-            .unwrap_or("a law")
-            .to_owned(),
+        law: problem["counterexample"]["law"].as_str().unwrap_or("a law").to_owned(),
         advice: "mend it, or admit it with --accept-unlawful, never to be folded eagerly",
     })
 }

@@ -53,24 +53,19 @@ pub async fn run(common: &Common, args: ReplayArgs) -> Result<(), CliError> {
     let output = common.output();
     let document = versions(common, &args).await?;
     let siblings: Option<Vec<Sibling>> = list(&document, "siblings").iter().map(sibling).collect();
-    let siblings = siblings
-        .filter(|siblings| !siblings.is_empty())
-        .ok_or_else(|| {
-            CliError::Usage(
-                "there are no versions in it: give what `kinfold get --siblings --json` says"
-                    .into(),
-            )
-        })?;
+    let siblings = siblings.filter(|siblings| !siblings.is_empty()).ok_or_else(|| {
+        CliError::Usage(
+            "there are no versions in it: give what `kinfold get --siblings --json` says".into(),
+        )
+    })?;
     if let Some(folder) = &args.save {
         save(folder, &siblings)?;
     }
     let bytes = item::read_input(Some(&args.file))?;
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(CheckError::from)?;
     let loaded = sandbox.prepare(&bytes);
-    let loaded = loaded.map_err(|source| CheckError::Invalid {
-        file: args.file.clone(),
-        source,
-    })?;
+    let loaded =
+        loaded.map_err(|source| CheckError::Invalid { file: args.file.clone(), source })?;
     let replayed = Replayed::of(&sandbox, &loaded, &siblings);
     match output.json {
         true => output.json(&replayed.to_json())?,
@@ -212,10 +207,7 @@ impl Replayed {
                 law: found.law.name().to_owned(),
                 advice: "mend the module and replay the item again",
             }),
-            (_, Err(reason)) => Err(CliError::NotFolded {
-                module,
-                reason: reason.clone(),
-            }),
+            (_, Err(reason)) => Err(CliError::NotFolded { module, reason: reason.clone() }),
             _ => Ok(()),
         }
     }

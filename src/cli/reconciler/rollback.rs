@@ -93,11 +93,8 @@ fn said(name: &str, answer: &Value) -> String {
         .collect::<Vec<_>>();
     let (keep, follow): (Vec<_>, Vec<_>) =
         tables.into_iter().partition(|table| pins.contains(table));
-    let mut text = format!(
-        "{name}: {} → {}",
-        short_digest(&rolled["from"]),
-        short_digest(&rolled["to"])
-    );
+    let mut text =
+        format!("{name}: {} → {}", short_digest(&rolled["from"]), short_digest(&rolled["to"]));
     if !follow.is_empty() {
         text = format!("{text}; now folds {}", follow.join(", "));
     }

@@ -29,23 +29,8 @@ pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
         output.line(&line)?;
     }
     output.line("")?;
-    let versions = output::list(&answer, "versions")
-        .iter()
-        .rev()
-        .map(version)
-        .collect();
-    output.table(
-        &[
-            "",
-            "version",
-            "uploaded",
-            "on",
-            "bytes",
-            "laws",
-            "pinned by",
-        ],
-        versions,
-    )?;
+    let versions = output::list(&answer, "versions").iter().rev().map(version).collect();
+    output.table(&["", "version", "uploaded", "on", "bytes", "laws", "pinned by"], versions)?;
     let history = output::list(&answer, "history");
     if history.is_empty() {
         return Ok(());
@@ -89,11 +74,7 @@ fn summary(answer: &Value) -> Vec<String> {
     let count = |name: &str| health[name].as_u64().unwrap_or_default();
     let mut lines = vec![
         format!("{} ({}), {used}", cell(&answer["name"]), kind(answer)),
-        format!(
-            "current {}, {}",
-            short_digest(&answer["digest"]),
-            laws(&answer["laws"])
-        ),
+        format!("current {}, {}", short_digest(&answer["digest"]), laws(&answer["laws"])),
         format!(
             "here    {} runs, {} failed, {} refused values, {} spared, {} items fail",
             cell(&health["folds"]),

@@ -72,9 +72,8 @@ pub struct SimulateArgs {
 }
 
 fn faults(text: &str) -> Result<FaultSet, String> {
-    let set: FaultSet = text
-        .parse()
-        .map_err(|error: crate::simulation::faults::UnknownFault| error.to_string())?;
+    let set: FaultSet =
+        text.parse().map_err(|error: crate::simulation::faults::UnknownFault| error.to_string())?;
     let possible = FaultSet::of(&FAULTS);
     match set.kinds().find(|kind| !possible.has(*kind)) {
         None => Ok(set),
@@ -99,10 +98,7 @@ pub enum TrialError {
     #[error("{module} does not converge; play it again: {command}")]
     Diverges { module: String, command: String },
     #[error("{module} decided none of the conflicts: {advice}")]
-    Undecided {
-        module: String,
-        advice: &'static str,
-    },
+    Undecided { module: String, advice: &'static str },
 }
 
 /// The results of all clusters together.
@@ -136,9 +132,7 @@ impl Total {
 pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if !(0.0..=MAX_MINUTES).contains(&args.minutes) {
-        return Err(CliError::Usage(format!(
-            "--minutes is a time, at most {MAX_MINUTES}"
-        )));
+        return Err(CliError::Usage(format!("--minutes is a time, at most {MAX_MINUTES}")));
     }
     let bytes = item::read_input(Some(&args.file))?;
     let given = match &args.samples {
@@ -148,26 +142,19 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
             Samples::Module => None,
         },
     };
-    let seed = args
-        .seed
-        .unwrap_or_else(|| Dice::from_system().next_u64() % RANDOM_SEEDS);
+    let seed = args.seed.unwrap_or_else(|| Dice::from_system().next_u64() % RANDOM_SEEDS);
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(TrialError::from)?;
     let sandbox = Arc::new(sandbox);
     // The samples do not depend on the seed, so that the run of a later cluster can be repeated
     // with that cluster's own seed.
-    let subject = subject(&sandbox, &bytes, given, 0).map_err(|source| TrialError::Untried {
-        file: args.file.clone(),
-        source,
-    })?;
+    let subject = subject(&sandbox, &bytes, given, 0)
+        .map_err(|source| TrialError::Untried { file: args.file.clone(), source })?;
     let lasts_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
     let plans = ClusterPlan::rounds(seed, args.nodes as usize, lasts_ms);
     let mut total = Total::default();
     let is_watched = std::io::stderr().is_terminal() && !output.json;
     for plan in &plans {
-        let plan = ClusterPlan {
-            faults: args.faults.unwrap_or(plan.faults),
-            ..*plan
-        };
+        let plan = ClusterPlan { faults: args.faults.unwrap_or(plan.faults), ..*plan };
         let played = play(&subject, plan);
         total.add(&played);
         if is_watched {
@@ -211,9 +198,8 @@ fn progress(total: &Total, of: usize) {
 /// The command that repeats this run.
 fn command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
     let samples = args.samples.as_ref();
-    let samples = samples.map_or_else(String::new, |folder| {
-        format!(" --samples {}", folder.display())
-    });
+    let samples =
+        samples.map_or_else(String::new, |folder| format!(" --samples {}", folder.display()));
     // This many decimals are precise to the millisecond.
     let minutes = format!("{:.5}", plan.lasts_ms as f64 / MS_PER_MINUTE);
     format!(
@@ -231,11 +217,8 @@ fn kind(subject: &Subject) -> &'static str {
 }
 
 fn figures(total: &Total) -> serde_json::Value {
-    let faults: BTreeMap<&str, u64> = total
-        .faults
-        .iter()
-        .map(|(kind, count)| (kind.name(), *count))
-        .collect();
+    let faults: BTreeMap<&str, u64> =
+        total.faults.iter().map(|(kind, count)| (kind.name(), *count)).collect();
     let folds = &total.figures;
     json!({
         "clusters": total.clusters,
@@ -294,10 +277,7 @@ fn diverges(
         }
         output.line(&format!("  again: {command}"))?;
         if args.trace {
-            let told = ClusterPlan {
-                story: true,
-                ..*plan
-            };
+            let told = ClusterPlan { story: true, ..*plan };
             output.line("")?;
             for line in play(subject, told).story {
                 output.line(&format!("  {line}"))?;
@@ -309,10 +289,8 @@ fn diverges(
 
 /// What became of the conflicts, for people.
 fn conflicts(folds: &Figures) -> String {
-    let mut conflicts = format!(
-        "{} folded, of up to {} versions",
-        folds.folds, folds.most_siblings
-    );
+    let mut conflicts =
+        format!("{} folded, of up to {} versions", folds.folds, folds.most_siblings);
     if folds.unresolved > 0 {
         conflicts.push_str(&format!("; {} left to clients", folds.unresolved));
     }
@@ -324,10 +302,8 @@ fn conflicts(folds: &Figures) -> String {
 
 /// How many faults of each kind there were, for people.
 fn struck(faults: &BTreeMap<FaultKind, u64>) -> String {
-    let faults: Vec<String> = faults
-        .iter()
-        .map(|(kind, count)| format!("{} {count}", kind.name()))
-        .collect();
+    let faults: Vec<String> =
+        faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect();
     match faults.is_empty() {
         true => "none".to_owned(),
         false => faults.join(", "),
@@ -380,18 +356,9 @@ fn converges(
     line("conflicts", conflicts(folds))?;
     line(
         "paths",
-        format!(
-            "{} values made of the same writes in different ways, all alike",
-            folds.compared
-        ),
+        format!("{} values made of the same writes in different ways, all alike", folds.compared),
     )?;
-    line(
-        "replicas",
-        "equal byte for byte once healed; every node reads the same".to_owned(),
-    )?;
+    line("replicas", "equal byte for byte once healed; every node reads the same".to_owned())?;
     line("faults", struck(&total.faults))?;
-    line(
-        "fuel",
-        format!("at most {} of {fuel} for one call", folds.max_fuel),
-    )
+    line("fuel", format!("at most {} of {fuel} for one call", folds.max_fuel))
 }

@@ -51,12 +51,7 @@ pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
         None => home().join(".cargo"),
     };
     let named = env::var_os(PREFIX_VARIABLE).map(PathBuf::from);
-    if sysroot
-        .join("lib/rustlib")
-        .join(TARGET)
-        .join("lib")
-        .is_dir()
-    {
+    if sysroot.join("lib/rustlib").join(TARGET).join("lib").is_dir() {
         if ask(dir, "cargo", &["--version"]).is_none() {
             return Err(ToolchainError::NoRust { program: "cargo" });
         }
@@ -90,9 +85,8 @@ fn unpacked(dir: &Path, prefix: PathBuf, cargo_home: PathBuf) -> Result<Toolchai
         .map(PathBuf::from)
         .or_else(|| ask(dir, "cargo", &["--version"]).map(|_| PathBuf::from("cargo")))
         .ok_or(ToolchainError::NoRust { program: "cargo" })?;
-    let linker = linker(&prefix).ok_or_else(|| ToolchainError::NotAToolchain {
-        path: prefix.clone(),
-    })?;
+    let linker =
+        linker(&prefix).ok_or_else(|| ToolchainError::NotAToolchain { path: prefix.clone() })?;
     let environment = [
         ("RUSTC_BOOTSTRAP", PathBuf::from("1")),
         ("RUSTC", prefix.join("usr/bin/rustc")),
@@ -103,9 +97,7 @@ fn unpacked(dir: &Path, prefix: PathBuf, cargo_home: PathBuf) -> Result<Toolchai
         cargo,
         cargo_home,
         sysroot: prefix,
-        environment: environment
-            .map(|(key, value)| (key.to_owned(), value))
-            .into(),
+        environment: environment.map(|(key, value)| (key.to_owned(), value)).into(),
         arguments: vec!["-Zbuild-std=std,panic_abort".to_owned()],
     })
 }

@@ -28,10 +28,8 @@ macro_rules! files {
 }
 
 /// The file that is not under `reconcilers/`.
-pub const CONTRACT: VendoredFile = (
-    "wit/reconciler.wit",
-    include_str!("../../../wit/reconciler.wit"),
-);
+pub const CONTRACT: VendoredFile =
+    ("wit/reconciler.wit", include_str!("../../../wit/reconciler.wit"));
 
 /// The files of the crates.
 pub const CRATES: &[VendoredFile] = files! {
@@ -115,10 +113,7 @@ mod tests {
     /// Outside this repository there is no workspace from which the manifests could inherit.
     #[test]
     fn the_manifests_are_complete_in_themselves() {
-        for (path, text) in CRATES
-            .iter()
-            .filter(|(path, _)| path.ends_with("Cargo.toml"))
-        {
+        for (path, text) in CRATES.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {
             assert!(
                 !text.contains("workspace =") && !text.contains(".workspace"),
                 "{path} inherits something"

@@ -129,9 +129,7 @@ fn decode(text: &str) -> Option<Vec<u8>> {
         let digits = rest.as_bytes().get(..2);
         digits.is_some_and(|digits| digits.iter().all(u8::is_ascii_hexdigit))
     };
-    after
-        .all(is_whole)
-        .then(|| percent_decode_str(text).collect())
+    after.all(is_whole).then(|| percent_decode_str(text).collect())
 }
 
 impl FromStr for Grant {
@@ -171,9 +169,7 @@ impl FromStr for Grant {
             actions,
             tables: name.into(),
             is_open,
-            prefix: bytes
-                .ok_or_else(|| GrantError::Prefix(prefix.to_owned()))?
-                .into(),
+            prefix: bytes.ok_or_else(|| GrantError::Prefix(prefix.to_owned()))?.into(),
         };
         if let Some(action) = grant.actions().find(|action| !action.takes_prefix())
             && !grant.prefix.is_empty()
@@ -290,8 +286,7 @@ mod tests {
     use super::*;
 
     fn grant(text: &str) -> Grant {
-        text.parse()
-            .unwrap_or_else(|error| panic!("{text}: {error}"))
+        text.parse().unwrap_or_else(|error| panic!("{text}: {error}"))
     }
 
     #[test]
@@ -379,12 +374,8 @@ mod tests {
     fn any_grant() -> impl Strategy<Value = Grant> {
         let parts = (1u8..64, letters(0..3), any::<bool>(), letters(0..3));
         parts.prop_filter_map("no grant", |(actions, tables, is_open, prefix)| {
-            let grant = Grant {
-                actions,
-                tables: tables.into(),
-                is_open,
-                prefix: prefix.as_bytes().into(),
-            };
+            let grant =
+                Grant { actions, tables: tables.into(), is_open, prefix: prefix.as_bytes().into() };
             grant.to_string().parse().ok()
         })
     }

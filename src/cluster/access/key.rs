@@ -30,20 +30,10 @@ const MARK: &str = "kf_";
 /// Base32 (RFC 4648) in lower case, without padding. Either case is read.
 pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
-    specification
-        .symbols
-        .push_str("abcdefghijklmnopqrstuvwxyz234567");
-    specification
-        .translate
-        .from
-        .push_str("ABCDEFGHIJKLMNOPQRSTUVWXYZ");
-    specification
-        .translate
-        .to
-        .push_str("abcdefghijklmnopqrstuvwxyz");
-    specification
-        .encoding()
-        .expect("32 letters, each of them once")
+    specification.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
+    specification.translate.from.push_str("ABCDEFGHIJKLMNOPQRSTUVWXYZ");
+    specification.translate.to.push_str("abcdefghijklmnopqrstuvwxyz");
+    specification.encoding().expect("32 letters, each of them once")
 });
 
 pub(super) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
@@ -119,10 +109,7 @@ impl FromStr for Token {
     fn from_str(text: &str) -> Result<Self, KeyError> {
         let rest = text.strip_prefix(MARK).ok_or(KeyError)?;
         let (id, secret) = rest.split_once('_').ok_or(KeyError)?;
-        Ok(Token {
-            id: id.parse()?,
-            secret: decode(secret).map(Secret).ok_or(KeyError)?,
-        })
+        Ok(Token { id: id.parse()?, secret: decode(secret).map(Secret).ok_or(KeyError)? })
     }
 }
 
@@ -181,8 +168,7 @@ impl Key {
 
     /// Whether the key has expired by this time.
     pub fn has_expired(&self, now_us: u64) -> bool {
-        self.expires_us
-            .is_some_and(|expires_us| expires_us <= now_us)
+        self.expires_us.is_some_and(|expires_us| expires_us <= now_us)
     }
 
     /// Whether the key allows this action here.
@@ -249,17 +235,14 @@ impl Key {
         ];
         let signing = self.signing.as_ref().map(|it| (SIGNING, it.to_json()));
         let settings = settings.into_iter().chain(signing);
-        settings
-            .map(|(name, value)| (name.into(), value.to_string().into()))
-            .collect()
+        settings.map(|(name, value)| (name.into(), value.to_string().into())).collect()
     }
 
     /// The key with these settings; none when they lack something that every key has.
     pub(crate) fn from_settings(settings: &Settings) -> Option<Key> {
         let value = |name: &str| -> Value {
             let text = settings.get(name).map(|setting| &*setting.value);
-            text.and_then(|text| serde_json::from_str(text).ok())
-                .unwrap_or_default()
+            text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default()
         };
         let allow = value(ALLOW);
         let grants = allow.as_array().into_iter().flatten();
@@ -294,10 +277,7 @@ mod tests {
     use crate::catalog::Entry;
 
     fn token() -> Token {
-        Token {
-            id: KeyId([7; 10]),
-            secret: Secret(std::array::from_fn(|at| at as u8)),
-        }
+        Token { id: KeyId([7; 10]), secret: Secret(std::array::from_fn(|at| at as u8)) }
     }
 
     #[test]
@@ -307,14 +287,7 @@ mod tests {
         assert_eq!(text.parse(), Ok(token()));
         let shouted = format!("kf_{}", text[3..].to_uppercase());
         assert_eq!(shouted.parse(), Ok(token()));
-        for wrong in [
-            "",
-            "kf_",
-            "kf_a_b",
-            &text[1..],
-            &text[..70],
-            &format!("{text}a"),
-        ] {
+        for wrong in ["", "kf_", "kf_a_b", &text[1..], &text[..70], &format!("{text}a")] {
             assert_eq!(wrong.parse::<Token>(), Err(KeyError), "{wrong}");
         }
         assert!(!format!("{:?}", token()).contains("aaaq"));
@@ -329,10 +302,7 @@ mod tests {
             expires_us: Some(9),
             made_by: Maker::Key(KeyId([1; 10])),
             made_us: 5,
-            limits: Limits {
-                reads_per_second: Some(7),
-                ..Limits::default()
-            },
+            limits: Limits { reads_per_second: Some(7), ..Limits::default() },
             is_revoked: false,
             keeps_made: false,
             signing: None,

@@ -55,11 +55,7 @@ impl Limits {
     }
 
     fn rates(&self) -> [Option<u64>; 3] {
-        [
-            self.reads_per_second,
-            self.writes_per_second,
-            self.bytes_per_second,
-        ]
+        [self.reads_per_second, self.writes_per_second, self.bytes_per_second]
     }
 
     /// Whether these limits allow no more than the others do.
@@ -93,10 +89,7 @@ struct RateValue(Option<u64>);
 impl<'de> Deserialize<'de> for RateValue {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
-        #[serde(
-            untagged,
-            expecting = "a rate is a whole number, or a size like \"10MiB\""
-        )]
+        #[serde(untagged, expecting = "a rate is a whole number, or a size like \"10MiB\"")]
         enum Said {
             Number(u64),
             Text(String),
@@ -265,9 +258,7 @@ impl Shares {
         for (place, (id, limits, usage)) in wanted.iter().enumerate() {
             let bucket = self.bucket(*id, now_ms);
             bucket.refill(limits, now_ms);
-            bucket
-                .check(limits, *usage)
-                .map_err(|spent| (place, spent))?;
+            bucket.check(limits, *usage).map_err(|spent| (place, spent))?;
         }
         self.charge(wanted, now_ms);
         Ok(())
@@ -286,10 +277,7 @@ impl Shares {
         if self.0.len() >= MAX_BUCKETS && !self.0.contains_key(&id) {
             self.forget_fullest();
         }
-        self.0.entry(id).or_insert(Bucket {
-            at_ms: now_ms,
-            ..Bucket::default()
-        })
+        self.0.entry(id).or_insert(Bucket { at_ms: now_ms, ..Bucket::default() })
     }
 
     fn forget_fullest(&mut self) {
@@ -332,17 +320,11 @@ mod tests {
     const TABLE: ShareId = ShareId(1);
 
     fn reads(rate: u64) -> Limits {
-        Limits {
-            reads_per_second: Some(rate),
-            ..Limits::default()
-        }
+        Limits { reads_per_second: Some(rate), ..Limits::default() }
     }
 
     fn read(count: u64) -> Usage {
-        Usage {
-            reads: count,
-            ..Usage::default()
-        }
+        Usage { reads: count, ..Usage::default() }
     }
 
     /// How many reads of one item are admitted in this time, if clients ask without a pause.
@@ -371,10 +353,7 @@ mod tests {
             let burst = admitted(&mut nodes, reads(100), 0..20_000);
             assert!(burst <= 100 * 30 + 1000 * count, "{burst}");
             let then = admitted(&mut nodes, reads(100), 20_000..80_000);
-            assert!(
-                (5_000..=6_600).contains(&then),
-                "{then} of 6,000 at {count} nodes"
-            );
+            assert!((5_000..=6_600).contains(&then), "{then} of 6,000 at {count} nodes");
         }
     }
 
@@ -384,10 +363,7 @@ mod tests {
         let mut get = |count, now_ms| shares.admit(&[(TABLE, reads(10), read(count))], now_ms);
         assert_eq!(get(1000, 0), Ok(()));
         let (place, spent) = get(1, 0).expect_err("spent");
-        assert_eq!(
-            (place, spent.limit, spent.rate),
-            (0, "reads_per_second", 10)
-        );
+        assert_eq!((place, spent.limit, spent.rate), (0, "reads_per_second", 10));
         // 1,000 were taken at a rate of 100: after 90 s the debt is paid, and then there is one.
         assert_eq!(spent.for_ms, 90_100);
         assert!(get(1, 90_099).is_err());
@@ -398,12 +374,7 @@ mod tests {
     fn one_limit_that_is_spent_charges_no_other() {
         let mut shares = Shares::default();
         let other = ShareId(2);
-        let both = |count| {
-            [
-                (other, reads(10), read(count)),
-                (TABLE, reads(1), read(count)),
-            ]
-        };
+        let both = |count| [(other, reads(10), read(count)), (TABLE, reads(1), read(count))];
         assert_eq!(shares.admit(&both(10), 0), Ok(()));
         for _ in 0..100 {
             let (place, _) = shares.admit(&both(1), 0).expect_err("spent");
@@ -412,20 +383,14 @@ mod tests {
         assert_eq!(shares.admit(&both(90)[..1], 0), Ok(()));
         assert!(shares.admit(&both(1)[..1], 0).is_err());
         // Writes have a limit of their own.
-        let write = Usage {
-            writes: 1,
-            ..Usage::default()
-        };
+        let write = Usage { writes: 1, ..Usage::default() };
         assert_eq!(shares.admit(&[(TABLE, reads(1), write)], 0), Ok(()));
     }
 
     #[test]
     fn limits_are_written_as_people_do() {
         let read = |json: &str| serde_json::from_str::<Limits>(json);
-        let both = Limits {
-            bytes_per_second: Some(1 << 20),
-            ..reads(100)
-        };
+        let both = Limits { bytes_per_second: Some(1 << 20), ..reads(100) };
         for written in [
             r#"{"reads_per_second": 100, "bytes_per_second": "1MiB"}"#,
             r#"{"reads_per_second": "100", "bytes_per_second": 1048576, "writes_per_second": null}"#,
@@ -436,12 +401,7 @@ mod tests {
         assert_eq!(read("\"none\"").expect("none"), Limits::default());
         let shown = serde_json::to_string(&both).expect("JSON");
         assert_eq!(read(&shown).expect("the same"), both);
-        for wrong in [
-            r#"{"reads": 1}"#,
-            r#"{"reads_per_second": 0}"#,
-            "3",
-            "\"100\"",
-        ] {
+        for wrong in [r#"{"reads": 1}"#, r#"{"reads_per_second": 0}"#, "3", "\"100\""] {
             assert!(read(wrong).is_err(), "{wrong}");
         }
         assert!(both.are_within(&reads(100)) && !reads(100).are_within(&both));

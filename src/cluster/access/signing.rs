@@ -28,9 +28,7 @@ fn mixed(bytes: &[u8; 32], pad: &[u8; 32]) -> [u8; 32] {
 impl Sealed {
     /// Encrypts a secret with each of these.
     pub fn new(secret: &Secret, pads: &[Pad]) -> Self {
-        let sealed = pads
-            .iter()
-            .map(|(mark, pad)| (*mark, mixed(&secret.0, pad)));
+        let sealed = pads.iter().map(|(mark, pad)| (*mark, mixed(&secret.0, pad)));
         Sealed(sealed.collect())
     }
 
@@ -51,17 +49,13 @@ impl Sealed {
     /// The form in which catalogs and backups hold it.
     pub fn to_json(&self) -> Value {
         let all = self.0.iter();
-        all.map(|(mark, bytes)| (format!("{mark:08x}"), BASE32.encode(bytes)))
-            .collect()
+        all.map(|(mark, bytes)| (format!("{mark:08x}"), BASE32.encode(bytes))).collect()
     }
 
     /// Reads that form.
     pub fn from_json(json: &Value) -> Option<Self> {
         let read = |(mark, bytes): (&String, &Value)| {
-            Some((
-                u32::from_str_radix(mark, 16).ok()?,
-                decode(bytes.as_str()?)?,
-            ))
+            Some((u32::from_str_radix(mark, 16).ok()?, decode(bytes.as_str()?)?))
         };
         let all = json.as_object()?.iter().map(read);
         all.collect::<Option<_>>().map(Sealed)

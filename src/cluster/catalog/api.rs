@@ -37,19 +37,12 @@ impl TableApi {
 /// The index that nodes keep for one of a schema. Its fields are written like `N:price`.
 fn derived(index: &Index) -> (Arc<str>, IndexDefinition) {
     let field = |key: &Key| Arc::from(format!("{}:{}", key.type_name, key.name));
-    let (partition, sort) = (
-        field(&index.keys.partition),
-        index.keys.sort.as_ref().map(field),
-    );
+    let (partition, sort) = (field(&index.keys.partition), index.keys.sort.as_ref().map(field));
     let (first, second) = match (index.is_local, sort) {
         (true, Some(sort)) => (sort, None),
         (_, sort) => (partition, sort),
     };
-    let definition = IndexDefinition {
-        first,
-        second,
-        within: index.is_local,
-    };
+    let definition = IndexDefinition { first, second, within: index.is_local };
     (index.name.as_str().into(), definition)
 }
 
@@ -83,10 +76,9 @@ impl TableDefinition {
             let typed = indexes.iter().find(|(_, index)| index.is_typed());
             return match (is_native, indexes.len(), typed) {
                 (false, ..) => refused("api", "CreateTable of that API makes such tables".into()),
-                (_, _, Some((name, _))) => refused(
-                    "indexes",
-                    format!("{name}: a key is no JSON pointer like \"/email\""),
-                ),
+                (_, _, Some((name, _))) => {
+                    refused("indexes", format!("{name}: a key is no JSON pointer like \"/email\""))
+                }
                 (_, 0..=MAX_INDEXES, None) => Ok(()),
                 (_, count, None) => refused(
                     "indexes",
@@ -94,10 +86,7 @@ impl TableDefinition {
                 ),
             };
         };
-        let (given, wanted) = (
-            self.to_json(),
-            self.clone().with_schema(schema.clone()).to_json(),
-        );
+        let (given, wanted) = (self.to_json(), self.clone().with_schema(schema.clone()).to_json());
         let mut keys = wanted.keys().chain(given.keys());
         match keys.find(|key| given.get(*key) != wanted.get(*key)) {
             None => Ok(()),

@@ -35,10 +35,7 @@ pub enum CatalogChange {
     AddModule { name: Arc<str>, module: ModuleInfo },
     /// Makes a digest that a reconciler had its current one again; without a digest, the one before
     /// the present.
-    RollBack {
-        name: Arc<str>,
-        digest: Option<Digest>,
-    },
+    RollBack { name: Arc<str>, digest: Option<Digest> },
     /// Ends a reconciler's life.
     DeleteReconciler { name: Arc<str> },
     /// Makes or changes a key.
@@ -141,11 +138,7 @@ const LISTED_TABLES: usize = 8;
 const LISTED_RECONCILERS: usize = 16;
 
 fn listed(tables: &[Arc<str>]) -> String {
-    let names: Vec<&str> = tables
-        .iter()
-        .take(LISTED_TABLES)
-        .map(AsRef::as_ref)
-        .collect();
+    let names: Vec<&str> = tables.iter().take(LISTED_TABLES).map(AsRef::as_ref).collect();
     let noun = if tables.len() == 1 { "table" } else { "tables" };
     let more = match tables.len().saturating_sub(LISTED_TABLES) {
         0 => String::new(),
@@ -210,9 +203,7 @@ impl Catalog {
     /// change is made. Also checks whether the change is possible at present.
     pub fn needs(&self, change: &CatalogChange) -> Result<Vec<Digest>, ChangeRefused> {
         match change {
-            CatalogChange::SetTable {
-                name, definition, ..
-            } => {
+            CatalogChange::SetTable { name, definition, .. } => {
                 if self.table(name).is_none() && self.tables().count() >= MAX_TABLES {
                     return Err(ChangeRefused::InvalidTable(format!(
                         "there are {MAX_TABLES} tables already; delete one first"
@@ -245,9 +236,7 @@ impl Catalog {
                 Ok(vec![module.digest])
             }
             CatalogChange::DeleteReconciler { name } => {
-                let known = self
-                    .reconciler(name)
-                    .ok_or(ChangeRefused::NoSuchReconciler)?;
+                let known = self.reconciler(name).ok_or(ChangeRefused::NoSuchReconciler)?;
                 let built_in = |module: &ModuleInfo| module.lawfulness == Lawfulness::BuiltIn;
                 if known.modules.iter().any(built_in) {
                     return Err(ChangeRefused::BuiltIn { name: name.clone() });
@@ -309,9 +298,7 @@ impl Catalog {
         name: &Arc<str>,
         digest: Option<Digest>,
     ) -> Result<&ModuleInfo, ChangeRefused> {
-        let known = self
-            .reconciler(name)
-            .ok_or(ChangeRefused::NoSuchReconciler)?;
+        let known = self.reconciler(name).ok_or(ChangeRefused::NoSuchReconciler)?;
         let nothing = || ChangeRefused::NothingBefore { name: name.clone() };
         let digest = match digest {
             Some(digest) => digest,
@@ -345,11 +332,7 @@ impl Catalog {
         let needed = self.needs(change)?;
         let mut applied = Applied::default();
         match change {
-            CatalogChange::SetTable {
-                name,
-                definition,
-                seen,
-            } => {
+            CatalogChange::SetTable { name, definition, seen } => {
                 applied.created = self.table(name).is_none();
                 let before = self.table(name).cloned();
                 if before.as_ref() != Some(definition) {
@@ -411,9 +394,7 @@ impl Catalog {
         let reconciler = match change {
             CatalogChange::SetTable { name, .. } | CatalogChange::DeleteTable { name } => {
                 let table = self.tables.get(name);
-                excerpt
-                    .tables
-                    .extend(table.map(|table| (name.clone(), table.clone())));
+                excerpt.tables.extend(table.map(|table| (name.clone(), table.clone())));
                 table
                     .and_then(|table| table.definition())
                     .and_then(|definition| definition.reconciler.clone())
@@ -430,12 +411,8 @@ impl Catalog {
         if let Some(name) = reconciler {
             let register = self.reconcilers.get(&name).cloned();
             let history = self.histories.get(&name).cloned();
-            excerpt
-                .reconcilers
-                .extend(register.map(|register| (name.clone(), register)));
-            excerpt
-                .histories
-                .extend(history.map(|history| (name, history)));
+            excerpt.reconcilers.extend(register.map(|register| (name.clone(), register)));
+            excerpt.histories.extend(history.map(|history| (name, history)));
         }
         excerpt
     }

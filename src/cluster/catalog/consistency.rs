@@ -41,15 +41,8 @@ impl Consistency {
 pub const NAME: &str = "consistency";
 
 /// The settings that only eventual tables have.
-pub const OF_EVENTUAL: [&str; 7] = [
-    "n",
-    "r",
-    "w",
-    "fold_above",
-    "max_siblings",
-    "max_actors",
-    "quorum",
-];
+pub const OF_EVENTUAL: [&str; 7] =
+    ["n", "r", "w", "fold_above", "max_siblings", "max_actors", "quorum"];
 
 /// Why these settings are refused.
 const MEANS_NOTHING: &str = "it means nothing in a strict table, whose items have one value each, \
@@ -71,10 +64,7 @@ impl TableDefinition {
     /// Refuses settings that do not go with the table's consistency.
     pub(super) fn check_consistency(&self) -> Result<(), TableSpecError> {
         let refused = |key: &str, message: &str| {
-            Err(TableSpecError::Unreadable {
-                key: key.to_owned(),
-                message: message.to_owned(),
-            })
+            Err(TableSpecError::Unreadable { key: key.to_owned(), message: message.to_owned() })
         };
         if !self.is_strict() {
             return match (self.history.is_some(), self.indexes.is_empty()) {
@@ -86,15 +76,9 @@ impl TableDefinition {
         let defaults = TableDefinition::default();
         // `quorum = "strict"` says what is so.
         let given = self.all_as_json();
-        let usual = TableDefinition {
-            strict: self.strict,
-            ..defaults
-        };
+        let usual = TableDefinition { strict: self.strict, ..defaults };
         let usual = usual.all_as_json();
-        if let Some(key) = OF_EVENTUAL
-            .iter()
-            .find(|key| given.get(**key) != usual.get(**key))
-        {
+        if let Some(key) = OF_EVENTUAL.iter().find(|key| given.get(**key) != usual.get(**key)) {
             return refused(key, MEANS_NOTHING);
         }
         for (key, none) in NOT_YET {

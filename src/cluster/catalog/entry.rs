@@ -45,14 +45,8 @@ impl Entry {
         version: u64,
         values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>,
     ) -> Self {
-        let settings = values
-            .into_iter()
-            .map(|(name, value)| (name, Setting { version, value }));
-        Entry {
-            generation,
-            version,
-            settings: Some(settings.collect()),
-        }
+        let settings = values.into_iter().map(|(name, value)| (name, Setting { version, value }));
+        Entry { generation, version, settings: Some(settings.collect()) }
     }
 
     /// Makes the next change: sets these values, and leaves all other settings as they are. A
@@ -117,12 +111,8 @@ impl Entry {
 /// Whether both have the same values, whatever changes set them.
 fn same_values(one: &Settings, other: &Settings) -> bool {
     let values = |settings: &Settings| {
-        let values = settings
-            .iter()
-            .filter(|(_, setting)| &*setting.value != "null");
-        values
-            .map(|(name, setting)| (name.clone(), setting.value.clone()))
-            .collect::<Vec<_>>()
+        let values = settings.iter().filter(|(_, setting)| &*setting.value != "null");
+        values.map(|(name, setting)| (name.clone(), setting.value.clone())).collect::<Vec<_>>()
     };
     values(one) == values(other)
 }
@@ -162,10 +152,7 @@ mod tests {
     fn two_changes_at_once_both_survive_and_outbid_each() {
         let (a, b) = (set(&born(), "n", "5"), set(&born(), "w", "1"));
         let both = merged(&a, &b);
-        assert_eq!(
-            (value(&both, "n"), value(&both, "w")),
-            (Some("5"), Some("1"))
-        );
+        assert_eq!((value(&both, "n"), value(&both, "w")), (Some("5"), Some("1")));
         assert!(both.version > a.version && both.version > b.version);
         assert_eq!(both, merged(&b, &a));
         assert_eq!(both, merged(&both, &a));
@@ -189,11 +176,7 @@ mod tests {
         assert_eq!(merged(&changed, &deleted), deleted);
         let again = set(&deleted, "n", "1");
         assert_eq!((again.generation, again.version), (2, 1));
-        assert_eq!(
-            value(&again, "w"),
-            None,
-            "nothing is left of the life before"
-        );
+        assert_eq!(value(&again, "w"), None, "nothing is left of the life before");
         assert_eq!(merged(&again, &changed), again);
     }
 

@@ -117,9 +117,8 @@ impl Catalog {
 
     fn forget_earlier_lives(&mut self, name: &str) {
         let register = self.reconcilers.get(name);
-        let since = register.map_or(0, |register| {
-            register.generation + u64::from(register.value.is_none())
-        });
+        let since = register
+            .map_or(0, |register| register.generation + u64::from(register.value.is_none()));
         if let Some(history) = self.histories.get_mut(name) {
             history.retain(|entry| entry.generation >= since);
             if history.is_empty() {

@@ -59,9 +59,7 @@ fn pointer(said: &Value) -> Result<Arc<str>, String> {
         let is_escaped = escapes.all(|rest| rest.starts_with(['0', '1']));
         (text.is_empty() || text.starts_with('/')) && is_escaped && text.len() <= MAX_POINTER_BYTES
     };
-    let pointer = said
-        .as_str()
-        .filter(|text| is_pointer(text) || is_typed(text));
+    let pointer = said.as_str().filter(|text| is_pointer(text) || is_typed(text));
     let pointer = pointer.map(Arc::from);
     pointer.ok_or_else(|| {
         format!(
@@ -89,9 +87,7 @@ impl IndexDefinition {
         };
         let within = within.as_bool().or(within.is_null().then_some(false));
         let within = within.ok_or("within is true or false")?;
-        let keys = keys
-            .as_array()
-            .map_or(std::slice::from_ref(keys), Vec::as_slice);
+        let keys = keys.as_array().map_or(std::slice::from_ref(keys), Vec::as_slice);
         match keys {
             [first, rest @ ..] if rest.len() <= 1 => Ok(IndexDefinition {
                 first: pointer(first)?,
@@ -136,10 +132,7 @@ impl TryFrom<Value> for Indexes {
 impl From<Indexes> for Value {
     fn from(indexes: Indexes) -> Self {
         let all = indexes.0.iter();
-        Value::Object(
-            all.map(|(name, index)| (name.to_string(), index.write()))
-                .collect(),
-        )
+        Value::Object(all.map(|(name, index)| (name.to_string(), index.write())).collect())
     }
 }
 
@@ -166,10 +159,7 @@ impl Births {
         let last = settings.get("indexes").map_or(0, |setting| setting.version);
         let born = |name: &Arc<str>| {
             let known = known.as_ref();
-            (
-                name.clone(),
-                known.map_or(0, |known| *known.get(name).unwrap_or(&last)),
-            )
+            (name.clone(), known.map_or(0, |known| *known.get(name).unwrap_or(&last)))
         };
         let births = Births {
             revision: entry.version,
@@ -233,19 +223,13 @@ mod tests {
             (json!({"a": []}), "a: it has one key"),
             (json!({"a": ["/a", "/b", "/c"]}), "a: it has one key"),
             (json!({"a": {"key": "/a"}}), "\"key\" is unknown"),
-            (
-                json!({"a": {"keys": "/a", "within": "yes"}}),
-                "true or false",
-            ),
+            (json!({"a": {"keys": "/a", "within": "yes"}}), "true or false"),
             (json!({"a b": "/a"}), "is no name"),
             (json!(["/a"]), "by their names"),
             (many, "20 at most"),
         ] {
             let refused = read(indexes).expect_err(why);
-            assert!(
-                refused.starts_with("indexes: ") && refused.contains(why),
-                "{refused}"
-            );
+            assert!(refused.starts_with("indexes: ") && refused.contains(why), "{refused}");
         }
     }
 
@@ -254,10 +238,7 @@ mod tests {
         let mut catalog = Catalog::default();
         let mut set = |indexes: Value| {
             catalog.set_table("t", read(indexes).expect("fine"));
-            let births = catalog.resolve()["t"]
-                .births
-                .clone()
-                .expect("it has had some");
+            let births = catalog.resolve()["t"].births.clone().expect("it has had some");
             births.indexes.into_values().collect::<Vec<u64>>()
         };
         assert_eq!(set(json!({"a": "/a", "b": "/b"})), [0, 0]);

@@ -205,11 +205,7 @@ impl Catalog {
             self.raise(SINCE);
             self.keys.set(id, &key);
         }
-        Applied {
-            created,
-            changed,
-            ..Applied::default()
-        }
+        Applied { created, changed, ..Applied::default() }
     }
 
     /// Revokes keys for ever. Ids of unknown keys are ignored.
@@ -234,10 +230,7 @@ impl Catalog {
     /// it.
     pub fn revoke_unnamed(&mut self, id: KeyId, now_us: u64) {
         if let Some(key) = self.key(id) {
-            let revoked = Key {
-                name: "".into(),
-                ..key.revoked(false, now_us)
-            };
+            let revoked = Key { name: "".into(), ..key.revoked(false, now_us) };
             self.keys.set(id, &revoked);
         }
     }
@@ -288,10 +281,7 @@ mod tests {
 
     fn revoke(catalog: &mut Catalog, ids: impl IntoIterator<Item = KeyId>) -> bool {
         let ids = ids.into_iter().collect();
-        let change = CatalogChange::RevokeKeys {
-            ids,
-            keeps_made: false,
-        };
+        let change = CatalogChange::RevokeKeys { ids, keeps_made: false };
         let applied = apply(catalog, change);
         applied.expect("there are some").changed
     }
@@ -346,11 +336,7 @@ mod tests {
         // The same on one node, where the second change was made without knowledge of the first.
         let mut alone = with_shop();
         set(&mut alone, SHOP, key("till", "read:carts", Maker::Secret)).expect("it lives");
-        let late = CatalogChange::SetKey {
-            id: SHOP,
-            key: ending,
-            seen: Some(seen),
-        };
+        let late = CatalogChange::SetKey { id: SHOP, key: ending, seen: Some(seen) };
         apply(&mut alone, late).expect("it lives");
         assert_eq!(alone.key(SHOP), Some(joined));
     }
@@ -397,11 +383,7 @@ mod tests {
         let mut maker = SHOP;
         for number in 0..MAX_MAKERS + 3 {
             let id = KeyId([10 + number as u8; 10]);
-            let made = set(
-                &mut catalog,
-                id,
-                key("one", "read:carts", Maker::Key(maker)),
-            );
+            let made = set(&mut catalog, id, key("one", "read:carts", Maker::Key(maker)));
             assert_eq!(made.is_ok(), number + 1 < MAX_MAKERS, "{number}");
             if made.is_err() {
                 break;

@@ -58,10 +58,7 @@ pub enum Lawfulness {
     /// The module accepted none of the samples.
     Unchecked,
     /// The module broke this law. It was admitted all the same, and is never folded eagerly.
-    Unlawful {
-        law: Arc<str>,
-        counterexample: Arc<str>,
-    },
+    Unlawful { law: Arc<str>, counterexample: Arc<str> },
     /// The module is compiled into the server, whose own tests check these very bytes.
     BuiltIn,
 }
@@ -177,10 +174,6 @@ impl Register<ReconcilerDefinition> {
             Some(definition) => Some(definition.as_known_to(version)?),
             None => None,
         };
-        Some(Register {
-            generation: self.generation,
-            version: self.version,
-            value,
-        })
+        Some(Register { generation: self.generation, version: self.version, value })
     }
 }

@@ -198,10 +198,7 @@ pub const SETTINGS: &[SettingInfo] = &[
         since: FIRST,
         // A value travels in one frame, and every node on its way holds it in memory; larger values
         // belong in an object store.
-        kind: Kind::Bytes {
-            most: 16 << 20,
-            why: "a value is held whole",
-        },
+        kind: Kind::Bytes { most: 16 << 20, why: "a value is held whole" },
         help: "The largest value, like 1MiB",
     },
     SettingInfo {

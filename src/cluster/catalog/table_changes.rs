@@ -107,11 +107,7 @@ mod tests {
     #[test]
     fn a_change_leaves_alone_what_it_does_not_name() {
         let changed = apply(&pinned(), changes(json!({"w": 1, "fold_above": null})));
-        let expected = TableDefinition {
-            w: QuorumSize::Count(1),
-            fold_above: None,
-            ..pinned()
-        };
+        let expected = TableDefinition { w: QuorumSize::Count(1), fold_above: None, ..pinned() };
         assert_eq!(changed, Ok(expected));
         assert_eq!(apply(&pinned(), Settings::new()), Ok(pinned()));
         let same = apply(&pinned(), changes(json!({"reconciler": "lww"})));
@@ -145,10 +141,8 @@ mod tests {
 
     #[test]
     fn the_consistency_stays() {
-        let strict = TableDefinition {
-            consistency: Consistency::Strict,
-            ..TableDefinition::default()
-        };
+        let strict =
+            TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
         let present = [pinned(), strict.clone()];
         for (present, other) in [
             (&present[0], json!("strict")),
@@ -172,14 +166,7 @@ mod tests {
         for (before, after) in [(&all[0], &all[1]), (&all[1], &all[0]), (&all[0], &all[0])] {
             assert_eq!(apply(before, edits(before, after)).as_ref(), Ok(after));
         }
-        let after = TableDefinition {
-            w: QuorumSize::Quorum,
-            fold_above: None,
-            ..pinned()
-        };
-        assert_eq!(
-            tell(&pinned(), &after),
-            "fold_above: 2 → null, w: 4 → \"quorum\""
-        );
+        let after = TableDefinition { w: QuorumSize::Quorum, fold_above: None, ..pinned() };
+        assert_eq!(tell(&pinned(), &after), "fold_above: 2 → null, w: 4 → \"quorum\"");
     }
 }

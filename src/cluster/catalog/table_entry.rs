@@ -61,11 +61,7 @@ impl TableEntry {
 
     fn of(entry: Entry, definition: Option<TableDefinition>) -> Self {
         let digest = OnceLock::new();
-        TableEntry(Arc::new(Shared {
-            entry,
-            definition,
-            digest,
-        }))
+        TableEntry(Arc::new(Shared { entry, definition, digest }))
     }
 
     /// The only way to change a table: other catalogs keep what they have, and the digest is made anew.
@@ -112,9 +108,7 @@ impl TableEntry {
         table.entry.change(values);
         table.definition = table.entry.settings.as_ref().map(table_spec::from_settings);
         if let (Some(before), Some(now)) = (&before, &table.definition) {
-            births
-                .unwrap_or_default()
-                .note(&mut table.entry, before, now);
+            births.unwrap_or_default().note(&mut table.entry, before, now);
         }
     }
 

@@ -38,10 +38,7 @@ pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
         let value = said.remove(*name);
         let told =
             value.filter(|value| *since == format::FIRST || defaults.get(*name) != Some(value));
-        (
-            Arc::from(*name),
-            told.unwrap_or(Value::Null).to_string().into(),
-        )
+        (Arc::from(*name), told.unwrap_or(Value::Null).to_string().into())
     });
     values.collect()
 }
@@ -114,11 +111,7 @@ pub enum TableSpecError {
     Unreadable { key: String, message: String },
     /// `range` is text, because some ranges are more than two numbers.
     #[error("{key}: {given} is not in {range}")]
-    OutOfRange {
-        key: &'static str,
-        given: u64,
-        range: String,
-    },
+    OutOfRange { key: &'static str, given: u64, range: String },
     #[error("reconciler: {name:?} is no name; one has {NAME_RULE}")]
     ReconcilerName { name: Arc<str> },
     #[error("reconciler_digest: there is no reconciler that it could be one of")]
@@ -145,10 +138,7 @@ fn read(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
         }
     }
     // Every key is valid on its own, and a map never repeats keys.
-    Err(TableSpecError::Unreadable {
-        key: "table".into(),
-        message: whole.to_string(),
-    })
+    Err(TableSpecError::Unreadable { key: "table".into(), message: whole.to_string() })
 }
 
 /// The value and the largest allowed value of a setting that is a number; none for other settings.
@@ -255,19 +245,14 @@ mod tests {
     use crate::catalog::Digest;
 
     fn read(value: Value) -> Result<TableDefinition, String> {
-        let Value::Object(object) = value else {
-            panic!("not an object")
-        };
+        let Value::Object(object) = value else { panic!("not an object") };
         TableDefinition::from_json(object).map_err(|error| error.to_string())
     }
 
     #[test]
     fn nothing_said_is_the_default() {
         assert_eq!(read(json!({})), Ok(TableDefinition::default()));
-        assert_eq!(
-            read(json!({"reconciler": null})),
-            Ok(TableDefinition::default())
-        );
+        assert_eq!(read(json!({"reconciler": null})), Ok(TableDefinition::default()));
     }
 
     #[test]
@@ -337,14 +322,8 @@ mod tests {
             (json!({"sort_keys": 1}), "sort_keys: "),
             (json!({"check_values": "yes"}), "check_values: "),
             (json!({"reconciler": "a/b"}), "reconciler: "),
-            (
-                json!({"reconciler": "lww", "reconciler_digest": "x"}),
-                "reconciler_digest: ",
-            ),
-            (
-                json!({"reconciler_digest": Digest::of(b"").to_string()}),
-                "reconciler_digest: ",
-            ),
+            (json!({"reconciler": "lww", "reconciler_digest": "x"}), "reconciler_digest: "),
+            (json!({"reconciler_digest": Digest::of(b"").to_string()}), "reconciler_digest: "),
             (json!({"replicas": 3}), "replicas: unknown field"),
         ] {
             let error = read(wrong.clone()).unwrap_err();
@@ -368,10 +347,8 @@ mod tests {
 
     #[test]
     fn every_field_has_its_entry_and_every_entry_its_field() {
-        let entries: Vec<String> = SETTINGS
-            .iter()
-            .map(|setting| format!("`{}`", setting.name))
-            .collect();
+        let entries: Vec<String> =
+            SETTINGS.iter().map(|setting| format!("`{}`", setting.name)).collect();
         // serde lists the known fields in its error about an unknown key.
         let error = read(json!({"": 0})).unwrap_err();
         assert_eq!(
@@ -384,23 +361,15 @@ mod tests {
     #[test]
     fn settings_that_do_not_go_together_make_the_nearest_that_do() {
         let made = |values: &[(&str, &str)]| {
-            let values = values
-                .iter()
-                .map(|(name, value)| ((*name).into(), (*value).into()));
+            let values = values.iter().map(|(name, value)| ((*name).into(), (*value).into()));
             from_settings(&Entry::new(1, 1, values).settings.expect("it lives"))
         };
         let definition = made(&[("n", "2"), ("r", "3"), ("w", "\"all\""), ("later", "[1]")]);
         assert_eq!((definition.n, definition.r), (2, QuorumSize::Count(2)));
         assert_eq!(definition.w, QuorumSize::All);
-        let definition = made(&[
-            ("n", "{}"),
-            ("max_siblings", "0"),
-            ("reconciler_digest", "\"x\""),
-        ]);
-        let nearest = TableDefinition {
-            max_siblings: 1,
-            ..TableDefinition::default()
-        };
+        let definition =
+            made(&[("n", "{}"), ("max_siblings", "0"), ("reconciler_digest", "\"x\"")]);
+        let nearest = TableDefinition { max_siblings: 1, ..TableDefinition::default() };
         assert_eq!(definition, nearest);
     }
 

@@ -5,10 +5,7 @@ use std::collections::BTreeSet;
 use super::*;
 
 fn definition(n: u32) -> TableDefinition {
-    TableDefinition {
-        n,
-        ..TableDefinition::default()
-    }
+    TableDefinition { n, ..TableDefinition::default() }
 }
 
 #[test]
@@ -82,10 +79,7 @@ fn stamp(at_us: u64) -> Stamp {
 }
 
 fn upload(catalog: &mut Catalog, name: &str, text: &str, at_us: u64) -> Applied {
-    let change = CatalogChange::SetReconciler {
-        name: name.into(),
-        module: module(text),
-    };
+    let change = CatalogChange::SetReconciler { name: name.into(), module: module(text) };
     catalog.apply(&change, &stamp(at_us)).unwrap()
 }
 
@@ -98,11 +92,7 @@ fn table(reconciler: &str, pin: Option<&str>) -> TableDefinition {
 }
 
 fn set_to(name: &str, definition: TableDefinition) -> CatalogChange {
-    CatalogChange::SetTable {
-        name: name.into(),
-        definition,
-        seen: None,
-    }
+    CatalogChange::SetTable { name: name.into(), definition, seen: None }
 }
 
 #[test]
@@ -129,10 +119,8 @@ fn a_rollback_goes_to_what_was_current_before_and_moves_no_pin() {
     assert_eq!(back(of("one"), 7), of("one"));
     assert_eq!(back(None, 8), of("three"));
     assert_eq!(back(of("one"), 9), of("one"));
-    let deeds: Vec<(u64, Deed)> = catalog
-        .history("mine")
-        .map(|entry| (entry.at_us, entry.deed))
-        .collect();
+    let deeds: Vec<(u64, Deed)> =
+        catalog.history("mine").map(|entry| (entry.at_us, entry.deed)).collect();
     assert_eq!(deeds.len(), 8);
     assert_eq!(deeds[2], (3, Deed::Uploaded));
     assert_eq!(deeds[7], (9, Deed::RolledBack));
@@ -163,12 +151,8 @@ fn a_reconciler_is_deleted_only_when_nobody_names_it() {
     let mut catalog = Catalog::default();
     upload(&mut catalog, "mine", "one", 1);
     let before = catalog.clone();
-    catalog
-        .apply(&set_to("t", table("mine", None)), &stamp(2))
-        .unwrap();
-    let delete = CatalogChange::DeleteReconciler {
-        name: "mine".into(),
-    };
+    catalog.apply(&set_to("t", table("mine", None)), &stamp(2)).unwrap();
+    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
     let refused = catalog.apply(&delete, &stamp(3)).unwrap_err();
     assert_eq!(
         refused.to_string(),
@@ -180,10 +164,7 @@ fn a_reconciler_is_deleted_only_when_nobody_names_it() {
     assert!(catalog.apply(&delete, &stamp(5)).unwrap().changed);
     assert_eq!(catalog.reconciler("mine"), None);
     assert_eq!(catalog.history("mine").count(), 0);
-    assert_eq!(
-        catalog.apply(&delete, &stamp(6)),
-        Err(ChangeRefused::NoSuchReconciler)
-    );
+    assert_eq!(catalog.apply(&delete, &stamp(6)), Err(ChangeRefused::NoSuchReconciler));
 
     // An older state does not bring it back, in either order.
     let mut merged = catalog.clone();
@@ -195,9 +176,7 @@ fn a_reconciler_is_deleted_only_when_nobody_names_it() {
 
     // Meanwhile another node, which did not know of the change, pointed a table at it.
     let mut elsewhere = before;
-    elsewhere
-        .apply(&set_to("u", table("mine", None)), &stamp(7))
-        .unwrap();
+    elsewhere.apply(&set_to("u", table("mine", None)), &stamp(7)).unwrap();
     merged.merge(&elsewhere);
     let orphan = &merged.resolve()["u"];
     assert!(orphan.is_orphaned && orphan.module.is_none());
@@ -215,10 +194,7 @@ fn built_ins_stay() {
     upload(&mut catalog, "lww", "other", 1);
     upload(&mut catalog, "lww", "lww", 2);
     let delete = CatalogChange::DeleteReconciler { name: "lww".into() };
-    assert!(matches!(
-        catalog.apply(&delete, &stamp(3)),
-        Err(ChangeRefused::BuiltIn { .. })
-    ));
+    assert!(matches!(catalog.apply(&delete, &stamp(3)), Err(ChangeRefused::BuiltIn { .. })));
 }
 
 #[test]
@@ -308,10 +284,7 @@ fn a_node_of_0_1_takes_what_later_ones_agreed_on() {
     base.set_table("t", definition(3));
     let (mut a, mut b) = (base.clone(), base);
     a.set_table("t", definition(4));
-    let strict = TableDefinition {
-        strict: true,
-        ..definition(3)
-    };
+    let strict = TableDefinition { strict: true, ..definition(3) };
     b.set_table("t", strict);
     let whole = |catalog: &Catalog| {
         let bytes = format::encode(catalog, format::FIRST).expect("nothing in it is new");
@@ -322,24 +295,15 @@ fn a_node_of_0_1_takes_what_later_ones_agreed_on() {
     both.merge(&b);
     // 0.1 takes the definition with the highest version.
     assert!(whole(&both) > whole(&a) && whole(&both) > whole(&b));
-    assert!(
-        both.table("t")
-            .is_some_and(|table| table.strict && table.n == 4)
-    );
+    assert!(both.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
 
 fn strict_type(text: &str) -> ModuleInfo {
-    ModuleInfo {
-        kind: ModuleKind::StrictType,
-        ..module(text)
-    }
+    ModuleInfo { kind: ModuleKind::StrictType, ..module(text) }
 }
 
 fn strict(reconciler: &str) -> TableDefinition {
-    TableDefinition {
-        consistency: Consistency::Strict,
-        ..table(reconciler, None)
-    }
+    TableDefinition { consistency: Consistency::Strict, ..table(reconciler, None) }
 }
 
 #[test]
@@ -362,10 +326,7 @@ fn a_module_works_for_all_tables_that_use_it_or_is_refused() {
         let name = Arc::from(name);
         let change = CatalogChange::SetReconciler { name, module };
         let refused = catalog.apply(&change, &stamp(3));
-        assert!(
-            matches!(refused, Err(ChangeRefused::InvalidModule(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(ChangeRefused::InvalidModule(_))), "{refused:?}");
     }
     assert_eq!(catalog, before);
 }
@@ -382,19 +343,13 @@ fn earlier_releases_are_not_told_of_built_in_modules_for_strict_tables() {
         assert_eq!(more, less);
     }
     let bytes = format::encode(&knows_more, SINCE_STRICT_TYPES).unwrap();
-    assert_eq!(
-        format::decode::<Catalog>(&bytes, SINCE_STRICT_TYPES).unwrap(),
-        knows_more
-    );
+    assert_eq!(format::decode::<Catalog>(&bytes, SINCE_STRICT_TYPES).unwrap(), knows_more);
 
     // An uploaded one would be lost to them, so they cannot take part any more.
     let name = Arc::from("purse");
     let module = strict_type("purse");
     let change = CatalogChange::SetReconciler { name, module };
-    assert_eq!(
-        change.needed().map(|(_, since)| since),
-        Some(SINCE_STRICT_TYPES)
-    );
+    assert_eq!(change.needed().map(|(_, since)| since), Some(SINCE_STRICT_TYPES));
     knows_more.apply(&change, &stamp(2)).unwrap();
     assert_eq!(knows_more.oldest(), SINCE_STRICT_TYPES);
 }

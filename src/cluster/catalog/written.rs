@@ -87,9 +87,9 @@ pub(super) mod table {
     ) -> Result<Option<Arc<str>>, D::Error> {
         let name = Option::<Arc<str>>::deserialize(deserializer)?;
         match name.filter(|name| !name.is_empty()) {
-            Some(name) if !is_name(&name) => Err(de::Error::custom(format_args!(
-                "{name:?} is no name; one has {NAME_RULE}"
-            ))),
+            Some(name) if !is_name(&name) => {
+                Err(de::Error::custom(format_args!("{name:?} is no name; one has {NAME_RULE}")))
+            }
             name => Ok(name),
         }
     }
@@ -197,9 +197,7 @@ pub(super) mod digest {
         digest: &Option<Digest>,
         serializer: S,
     ) -> Result<S::Ok, S::Error> {
-        digest
-            .map(|digest| digest.to_string())
-            .serialize(serializer)
+        digest.map(|digest| digest.to_string()).serialize(serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(
@@ -223,11 +221,7 @@ pub(super) mod strict {
     }
 
     pub fn serialize<S: Serializer>(strict: &bool, serializer: S) -> Result<S::Ok, S::Error> {
-        let quorum = if *strict {
-            QuorumKind::Strict
-        } else {
-            QuorumKind::Sloppy
-        };
+        let quorum = if *strict { QuorumKind::Strict } else { QuorumKind::Sloppy };
         quorum.serialize(serializer)
     }
 

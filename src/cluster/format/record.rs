@@ -107,9 +107,7 @@ pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, String> {
         let read: BTreeMap<String, Definition3> =
             super::decode(bytes, super::FIRST).map_err(|error| error.to_string())?;
         let tables = read.into_iter();
-        return Ok(tables
-            .map(|(name, definition)| (name, definition.into()))
-            .collect());
+        return Ok(tables.map(|(name, definition)| (name, definition.into())).collect());
     };
     if u32::from(*version) > super::NEWEST {
         return Err(format!(

@@ -25,12 +25,7 @@ pub(super) fn order(plan: &IdealLayout, mut holders: Vec<u16>, present: Vec<u16>
     let lead = leads.lead;
     for (holders, lead) in holders.chunks_exact_mut(plan.each).zip(lead) {
         holders.sort_unstable();
-        holders.rotate_left(
-            holders
-                .iter()
-                .position(|&node| node == lead)
-                .expect("leads hold"),
-        );
+        holders.rotate_left(holders.iter().position(|&node| node == lead).expect("leads hold"));
     }
     holders
 }
@@ -66,16 +61,9 @@ impl<'a> Leads<'a> {
             if *lead == NOBODY {
                 let ahead = |&node: &u16| {
                     let index = node as usize;
-                    (
-                        i64::from(led[index]) * each as i64 - i64::from(held[index]),
-                        node,
-                    )
+                    (i64::from(led[index]) * each as i64 - i64::from(held[index]), node)
                 };
-                *lead = holders
-                    .iter()
-                    .copied()
-                    .min_by_key(ahead)
-                    .expect("someone holds it");
+                *lead = holders.iter().copied().min_by_key(ahead).expect("someone holds it");
                 led[*lead as usize] += 1;
             }
         }
@@ -84,14 +72,7 @@ impl<'a> Leads<'a> {
         for (partition, &lead) in lead.iter().enumerate() {
             partitions[lead as usize].push(partition as u32);
         }
-        Leads {
-            each,
-            holders,
-            lead,
-            partitions,
-            led,
-            held,
-        }
+        Leads { each, holders, lead, partitions, led, held }
     }
 
     /// The fewest and the most that a node should lead.
@@ -104,9 +85,7 @@ impl<'a> Leads<'a> {
         let nodes = self.led.len() as u16;
         for node in 0..nodes {
             while self.led[node as usize] > self.range(node).1 {
-                self.pass_on(vec![node], |leads, end| {
-                    leads.led[end as usize] < leads.range(end).1
-                });
+                self.pass_on(vec![node], |leads, end| leads.led[end as usize] < leads.range(end).1);
             }
         }
         for node in 0..nodes {
@@ -124,9 +103,7 @@ impl<'a> Leads<'a> {
         // How the search reached each node: from which node, and by which partition.
         let mut came: Vec<Option<(u16, u32)>> = vec![None; self.led.len()];
         let mut reached = vec![false; self.led.len()];
-        starts
-            .iter()
-            .for_each(|&start| reached[start as usize] = true);
+        starts.iter().for_each(|&start| reached[start as usize] = true);
         let mut queue = VecDeque::from(starts);
         while let Some(from) = queue.pop_front() {
             for &partition in &self.partitions[from as usize] {

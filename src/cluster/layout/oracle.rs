@@ -22,34 +22,19 @@ pub fn zone_limits(replicas: u32, members: &[Candidate]) -> Vec<(u32, u32)> {
         *populations.entry(&member.zone).or_default() += 1;
     }
     let each = replicas.min(members.len() as u32);
-    let room = |limit: u32| {
-        populations
-            .values()
-            .map(|&nodes| nodes.min(limit))
-            .sum::<u32>()
-    };
-    let most = (1..)
-        .find(|&limit| room(limit) >= each)
-        .expect("each ≤ members");
+    let room = |limit: u32| populations.values().map(|&nodes| nodes.min(limit)).sum::<u32>();
+    let most = (1..).find(|&limit| room(limit) >= each).expect("each ≤ members");
     let nodes = |member: &Candidate| populations[&*member.zone];
-    members
-        .iter()
-        .map(|member| (nodes(member).min(most - 1), nodes(member).min(most)))
-        .collect()
+    members.iter().map(|member| (nodes(member).min(most - 1), nodes(member).min(most))).collect()
 }
 
 /// How many replicas got a new holder.
 pub fn moved(before: &Layout, after: &Layout) -> usize {
     let new = |partition| {
         let had: Vec<_> = before.holders(partition).collect();
-        after
-            .holders(partition)
-            .filter(|node| !had.contains(node))
-            .count()
+        after.holders(partition).filter(|node| !had.contains(node)).count()
     };
-    (0..after.partitions())
-        .map(|partition| new(Partition(partition)))
-        .sum()
+    (0..after.partitions()).map(|partition| new(Partition(partition))).sum()
 }
 
 /// The replicas that the best layout after `before` would move. `after` is any valid one; every
@@ -68,10 +53,7 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
     let matrix = |layout: &Layout| -> Vec<Vec<bool>> {
         let holds = |partition: u32| {
             let holders: Vec<_> = layout.holders(Partition(partition)).collect();
-            members
-                .iter()
-                .map(|member| holders.contains(&member.node))
-                .collect()
+            members.iter().map(|member| holders.contains(&member.node)).collect()
         };
         (0..layout.partitions()).map(holds).collect()
     };
@@ -79,9 +61,7 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
     loop {
         let mut held = vec![0u32; nodes];
         for row in &now {
-            (0..nodes)
-                .filter(|&node| row[node])
-                .for_each(|node| held[node] += 1);
+            (0..nodes).filter(|&node| row[node]).for_each(|node| held[node] += 1);
         }
         // The cheapest way for one replica to go from x to y. The last row and column represent
         // rounding: which nodes may keep one more, and which may have one less.
@@ -112,10 +92,7 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
         let Some(cycle) = negative_cycle(&links) else {
             break;
         };
-        for pair in cycle
-            .windows(2)
-            .filter(|pair| pair[0] < nodes && pair[1] < nodes)
-        {
+        for pair in cycle.windows(2).filter(|pair| pair[0] < nodes && pair[1] < nodes) {
             let partition = links[pair[0]][pair[1]].1;
             now[partition][pair[0]] = false;
             now[partition][pair[1]] = true;

@@ -21,11 +21,7 @@ const MAX_QUESTIONS: u32 = 2_000_000;
 #[derive(Clone, Copy)]
 enum Step {
     /// The partition goes from one node to the other.
-    Pass {
-        partition: usize,
-        from: u16,
-        to: u16,
-    },
+    Pass { partition: usize, from: u16, to: u16 },
     /// One node's share is rounded up, and another one's down in return.
     Round { up: u16, down: u16 },
 }
@@ -74,10 +70,7 @@ impl Table<'_> {
                 return true;
             }
             // Two steps on one partition may each be allowed, but not both together.
-            steps[..done]
-                .iter()
-                .rev()
-                .for_each(|step| self.take_back(*step));
+            steps[..done].iter().rev().for_each(|step| self.take_back(*step));
         }
         self.replace(partition, to, from);
         false
@@ -85,11 +78,7 @@ impl Table<'_> {
 
     fn take(&mut self, step: Step) -> bool {
         match step {
-            Step::Pass {
-                partition,
-                from,
-                to,
-            } => {
+            Step::Pass { partition, from, to } => {
                 let allowed = self.may_pass(partition, from, to);
                 if allowed {
                     self.replace(partition, from, to);
@@ -106,11 +95,7 @@ impl Table<'_> {
 
     fn take_back(&mut self, step: Step) {
         match step {
-            Step::Pass {
-                partition,
-                from,
-                to,
-            } => self.replace(partition, to, from),
+            Step::Pass { partition, from, to } => self.replace(partition, to, from),
             Step::Round { up, down } => {
                 self.target[up as usize] -= 1;
                 self.target[down as usize] += 1;
@@ -150,11 +135,7 @@ impl Table<'_> {
                     }
                     *questions = questions.checked_sub(1)?;
                     if self.may_pass(partition, from, to) {
-                        came[to as usize] = Some(Step::Pass {
-                            partition,
-                            from,
-                            to,
-                        });
+                        came[to as usize] = Some(Step::Pass { partition, from, to });
                         queue.push_back(to);
                     }
                 }

@@ -34,10 +34,7 @@ pub(super) fn place(plan: &IdealLayout, present: &[u16]) -> Vec<u16> {
     table.relieve();
     table.chains();
     table.polish();
-    let leads = table
-        .partitions()
-        .map(|partition| table.present(partition)[0])
-        .collect();
+    let leads = table.partitions().map(|partition| table.present(partition)[0]).collect();
     leads::order(plan, table.cells, leads)
 }
 
@@ -50,10 +47,7 @@ pub(super) struct Pairs {
 impl Pairs {
     pub(super) fn new(nodes: usize, partitions: usize) -> Pairs {
         let words = partitions.div_ceil(64);
-        Pairs {
-            words,
-            bits: vec![0; nodes * words],
-        }
+        Pairs { words, bits: vec![0; nodes * words] }
     }
 
     pub(super) fn contains(&self, node: u16, partition: usize) -> bool {
@@ -122,11 +116,7 @@ impl<'a> Table<'a> {
             target: vec![0; nodes],
         };
         for partition in table.partitions() {
-            for &node in table
-                .present(partition)
-                .iter()
-                .filter(|&&node| node != NOBODY)
-            {
+            for &node in table.present(partition).iter().filter(|&&node| node != NOBODY) {
                 table.before.insert(node, partition);
                 table.held[node as usize] += 1;
             }
@@ -156,10 +146,7 @@ impl<'a> Table<'a> {
     }
 
     pub(super) fn holders(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
-        self.cells(partition)
-            .iter()
-            .copied()
-            .filter(|&node| node != NOBODY)
+        self.cells(partition).iter().copied().filter(|&node| node != NOBODY)
     }
 
     fn holes(&self, partition: usize) -> usize {
@@ -172,32 +159,20 @@ impl<'a> Table<'a> {
 
     /// How many replicas of the partition are in the zone.
     fn in_zone(&self, partition: usize, zone: usize) -> u32 {
-        self.holders(partition)
-            .filter(|&node| self.zone(node) == zone)
-            .count() as u32
+        self.holders(partition).filter(|&node| self.zone(node) == zone).count() as u32
     }
 
     /// How many of the partition's holes are reserved for zones that have fewer replicas than they
     /// need.
     fn bespoken(&self, partition: usize) -> u32 {
-        let zones = self
-            .plan
-            .zones
-            .iter()
-            .enumerate()
-            .filter(|(_, zone)| zone.least > 0);
-        zones
-            .map(|(at, zone)| zone.least.saturating_sub(self.in_zone(partition, at)))
-            .sum()
+        let zones = self.plan.zones.iter().enumerate().filter(|(_, zone)| zone.least > 0);
+        zones.map(|(at, zone)| zone.least.saturating_sub(self.in_zone(partition, at))).sum()
     }
 
     pub(super) fn replace(&mut self, partition: usize, from: u16, to: u16) {
         let each = self.plan.each;
         let cells = &mut self.cells[partition * each..][..each];
-        let cell = cells
-            .iter_mut()
-            .find(|cell| **cell == from)
-            .expect("replaces what is there");
+        let cell = cells.iter_mut().find(|cell| **cell == from).expect("replaces what is there");
         *cell = to;
         if from != NOBODY {
             self.now.remove(from, partition);
@@ -240,11 +215,7 @@ impl<'a> Table<'a> {
         let mut kept = Vec::new();
         for partition in self.partitions() {
             kept.clear();
-            kept.extend(
-                self.present(partition)
-                    .iter()
-                    .filter(|&&node| node != NOBODY),
-            );
+            kept.extend(self.present(partition).iter().filter(|&&node| node != NOBODY));
             while let Some(at) = self.unfit(&kept) {
                 self.held[kept.swap_remove(at) as usize] -= 1;
             }
@@ -271,11 +242,10 @@ impl<'a> Table<'a> {
         };
         let over = |at: &usize| there(self.zone(kept[*at])) > zones[self.zone(kept[*at])].most;
         let spare = |at: &usize| there(self.zone(kept[*at])) > zones[self.zone(kept[*at])].least;
-        (0..kept.len()).filter(over).max_by_key(excess).or_else(|| {
-            (0..kept.len())
-                .filter(|at| crowded && spare(at))
-                .max_by_key(excess)
-        })
+        (0..kept.len())
+            .filter(over)
+            .max_by_key(excess)
+            .or_else(|| (0..kept.len()).filter(|at| crowded && spare(at)).max_by_key(excess))
     }
 
     /// How many more each zone should hold.
@@ -289,9 +259,7 @@ impl<'a> Table<'a> {
 
     /// Nodes with room, ascending.
     fn short(&self) -> Vec<u16> {
-        (0..self.held.len() as u16)
-            .filter(|&node| self.has_room(node))
-            .collect()
+        (0..self.held.len() as u16).filter(|&node| self.has_room(node)).collect()
     }
 
     /// Whether the node's target may be one more, with its share rounded up.
@@ -323,10 +291,7 @@ impl<'a> Table<'a> {
         let mut best: Option<((i64, u32), u64, u16)> = None;
         for &node in short {
             let index = node as usize;
-            let need = (
-                zone_room[self.zone(node)],
-                self.target[index] - self.held[index],
-            );
+            let need = (zone_room[self.zone(node)], self.target[index] - self.held[index]);
             // Most nodes drop out here, before the more expensive checks.
             if best.is_some_and(|(most, _, _)| need < most) || !may(node) {
                 continue;
@@ -407,12 +372,7 @@ impl<'a> Table<'a> {
     /// shorter.
     fn chain(&mut self, start: Start) {
         let links = self.search(start).expect("whole targets can be met");
-        for Link {
-            partition,
-            from,
-            to,
-        } in links
-        {
+        for Link { partition, from, to } in links {
             self.replace(partition, from, to);
         }
     }
@@ -434,11 +394,7 @@ impl<'a> Table<'a> {
             }
             Start::Hole(partition) => {
                 for to in (0..nodes).filter(|&to| self.may_fill(partition, to)) {
-                    came[to as usize] = Some(Link {
-                        partition,
-                        from: NOBODY,
-                        to,
-                    });
+                    came[to as usize] = Some(Link { partition, from: NOBODY, to });
                     unreached[self.zone(to)].retain(|&other| other != to);
                     queue.push_back(to);
                 }
@@ -460,11 +416,7 @@ impl<'a> Table<'a> {
                     nodes.retain(|&to| {
                         let holds = self.now.contains(to, partition);
                         if !holds {
-                            came[to as usize] = Some(Link {
-                                partition,
-                                from,
-                                to,
-                            });
+                            came[to as usize] = Some(Link { partition, from, to });
                             queue.push_back(to);
                         }
                         holds

@@ -30,19 +30,11 @@ fn zone_limits(replicas: u32, members: &[Candidate]) -> BTreeMap<Arc<str>, (u32,
     }
     let each = replicas.min(members.len() as u32);
     let mut level = 0;
-    while populations
-        .values()
-        .map(|&nodes| nodes.min(level))
-        .sum::<u32>()
-        < each
-    {
+    while populations.values().map(|&nodes| nodes.min(level)).sum::<u32>() < each {
         level += 1;
     }
     let limits = |nodes: u32| (nodes.min(level - 1), nodes.min(level));
-    populations
-        .into_iter()
-        .map(|(zone, nodes)| (zone, limits(nodes)))
-        .collect()
+    populations.into_iter().map(|(zone, nodes)| (zone, limits(nodes))).collect()
 }
 
 /// Fair shares by plain bisection of floating-point levels.
@@ -51,19 +43,13 @@ fn shares(layout: &Layout, members: &[Candidate]) -> BTreeMap<NodeId, f64> {
     let limits = zone_limits(layout.replicas, members);
     let filled = |zone: &Arc<str>, level: f64| -> f64 {
         let inside = members.iter().filter(|member| member.zone == *zone);
-        inside
-            .map(|member| (level * f64::from(member.weight_milli)).min(full))
-            .sum()
+        inside.map(|member| (level * f64::from(member.weight_milli)).min(full)).sum()
     };
     let bisect = |due: f64, amount: &dyn Fn(f64) -> f64| {
         let (mut low, mut high) = (0.0, full);
         for _ in 0..80 {
             let middle = (low + high) / 2.0;
-            if amount(middle) < due {
-                low = middle
-            } else {
-                high = middle
-            }
+            if amount(middle) < due { low = middle } else { high = middle }
         }
         high
     };
@@ -72,9 +58,7 @@ fn shares(layout: &Layout, members: &[Candidate]) -> BTreeMap<NodeId, f64> {
         filled(zone, level).clamp(full * f64::from(least), full * f64::from(most))
     };
     let total = full * f64::from(layout.replicas.min(members.len() as u32));
-    let level = bisect(total, &|level| {
-        limits.keys().map(|zone| bounded(zone, level)).sum::<f64>()
-    });
+    let level = bisect(total, &|level| limits.keys().map(|zone| bounded(zone, level)).sum::<f64>());
     let mut shares = BTreeMap::new();
     for zone in limits.keys() {
         let due = bounded(zone, level);
@@ -111,10 +95,8 @@ fn counts(layout: &Layout) -> BTreeMap<NodeId, u32> {
 fn bound(before: &Layout, members: &[Candidate]) -> f64 {
     let shares = shares(before, members);
     let limits = zone_limits(before.replicas, members);
-    let zones: BTreeMap<NodeId, &Arc<str>> = members
-        .iter()
-        .map(|member| (member.node, &member.zone))
-        .collect();
+    let zones: BTreeMap<NodeId, &Arc<str>> =
+        members.iter().map(|member| (member.node, &member.zone)).collect();
     let held = counts(before);
     let held = |node: &NodeId| f64::from(held.get(node).copied().unwrap_or(0));
     let each = before.replicas.min(members.len() as u32);
@@ -123,38 +105,25 @@ fn bound(before: &Layout, members: &[Candidate]) -> f64 {
     let mut total_held = 0.0;
     for zone in limits.keys() {
         let nodes = || shares.iter().filter(|(node, _)| zones[node] == zone);
-        let by_node: f64 = nodes()
-            .map(|(node, &share)| (down(share) - held(node)).max(0.0))
-            .sum();
+        let by_node: f64 = nodes().map(|(node, &share)| (down(share) - held(node)).max(0.0)).sum();
         let zone_least = f64::from(before.partitions * limits[zone].0);
         let zone_held: f64 = nodes().map(|(node, _)| held(node)).sum();
         lacking += by_node.max(zone_least - zone_held);
         total_held += zone_held;
     }
     let holes = f64::from(before.partitions * each) - total_held;
-    let beyond: f64 = shares
-        .iter()
-        .map(|(node, &share)| (held(node) - up(share)).max(0.0))
-        .sum();
+    let beyond: f64 = shares.iter().map(|(node, &share)| (held(node) - up(share)).max(0.0)).sum();
 
     let mut homeless = 0;
     for partition in (0..before.partitions).map(Partition) {
         let mut there: BTreeMap<&Arc<str>, u32> = BTreeMap::new();
-        for node in before
-            .holders(partition)
-            .filter(|node| zones.contains_key(node))
-        {
+        for node in before.holders(partition).filter(|node| zones.contains_key(node)) {
             *there.entry(zones[&node]).or_default() += 1;
         }
         let there = |zone| there.get(zone).copied().unwrap_or(0);
-        let keep: u32 = limits
-            .iter()
-            .map(|(zone, &(_, most))| there(zone).min(most))
-            .sum();
-        let bespoken: u32 = limits
-            .iter()
-            .map(|(zone, &(least, _))| least.saturating_sub(there(zone)))
-            .sum();
+        let keep: u32 = limits.iter().map(|(zone, &(_, most))| there(zone).min(most)).sum();
+        let bespoken: u32 =
+            limits.iter().map(|(zone, &(least, _))| least.saturating_sub(there(zone))).sum();
         homeless += each - keep.min(each - bespoken);
     }
     lacking.max(holes + beyond).max(f64::from(homeless))
@@ -162,17 +131,12 @@ fn bound(before: &Layout, members: &[Candidate]) -> f64 {
 
 /// Checks every promise about one layout.
 fn check(layout: &Layout, members: &[Candidate]) {
-    let members: Vec<Candidate> = members
-        .iter()
-        .filter(|member| member.weight_milli > 0)
-        .cloned()
-        .collect();
+    let members: Vec<Candidate> =
+        members.iter().filter(|member| member.weight_milli > 0).cloned().collect();
     let each = (layout.replicas as usize).min(members.len());
     let limits = zone_limits(layout.replicas, &members);
-    let zones: BTreeMap<NodeId, &Arc<str>> = members
-        .iter()
-        .map(|member| (member.node, &member.zone))
-        .collect();
+    let zones: BTreeMap<NodeId, &Arc<str>> =
+        members.iter().map(|member| (member.node, &member.zone)).collect();
     for partition in (0..layout.partitions).map(Partition) {
         let holders: BTreeSet<NodeId> = layout.holders(partition).collect();
         assert_eq!(holders.len(), each, "distinct holders of {partition:?}");
@@ -182,19 +146,13 @@ fn check(layout: &Layout, members: &[Candidate]) {
         }
         for (zone, count) in there {
             let (least, most) = limits[zone];
-            assert!(
-                (least..=most).contains(&count),
-                "{count} of {partition:?} in {zone}"
-            );
+            assert!((least..=most).contains(&count), "{count} of {partition:?} in {zone}");
         }
     }
     let held = counts(layout);
     for (node, share) in shares(layout, &members) {
         let held = f64::from(held.get(&node).copied().unwrap_or(0));
-        assert!(
-            (down(share)..=up(share)).contains(&held),
-            "{node} holds {held} of {share}"
-        );
+        assert!((down(share)..=up(share)).contains(&held), "{node} holds {held} of {share}");
     }
     check_leads(layout);
     assert_eq!(layout.validate(), Ok(()));
@@ -204,16 +162,12 @@ fn check(layout: &Layout, members: &[Candidate]) {
 fn check_leads(layout: &Layout) {
     let mut led: BTreeMap<NodeId, u32> = BTreeMap::new();
     for partition in (0..layout.partitions).map(Partition) {
-        *led.entry(layout.holders(partition).next().expect("a holder"))
-            .or_default() += 1;
+        *led.entry(layout.holders(partition).next().expect("a holder")).or_default() += 1;
     }
     for (node, held) in counts(layout) {
         let led = led.get(&node).copied().unwrap_or(0);
         let each = layout.each() as u32;
-        assert!(
-            (held / each..=held.div_ceil(each)).contains(&led),
-            "{node} leads {led} of {held}"
-        );
+        assert!((held / each..=held.div_ceil(each)).contains(&led), "{node} leads {led} of {held}");
     }
 }
 
@@ -222,11 +176,8 @@ fn step(before: &Layout, members: &[Candidate]) -> Layout {
     let after = before.next(members);
     assert_eq!(after.version, before.version + 1);
     check(&after, members);
-    let members: Vec<Candidate> = members
-        .iter()
-        .filter(|member| member.weight_milli > 0)
-        .cloned()
-        .collect();
+    let members: Vec<Candidate> =
+        members.iter().filter(|member| member.weight_milli > 0).cloned().collect();
     let moved = moved(before, &after);
     let allowed = |ideal: f64| moved as f64 <= (1.1 * ideal).ceil();
     let bound = bound(before, &members);
@@ -235,10 +186,7 @@ fn step(before: &Layout, members: &[Candidate]) -> Layout {
         let least = least_moved(before, &after, &members);
         assert!(allowed(least as f64), "moved {moved}, the ideal is {least}");
     }
-    assert!(
-        after.same_places(&after.next(&members)),
-        "the same members once more change nothing"
-    );
+    assert!(after.same_places(&after.next(&members)), "the same members once more change nothing");
     after
 }
 
@@ -296,23 +244,19 @@ fn dense() {
 
 #[test]
 fn a_hundred_join_at_once_and_a_zone_is_lost() {
-    let members: Vec<Candidate> = (0..100)
-        .map(|number| member(number, mixed(number), number % 4))
-        .collect();
+    let members: Vec<Candidate> =
+        (0..100).map(|number| member(number, mixed(number), number % 4)).collect();
     let layout = step(&Layout::founding(256, 3, members[0].clone()), &members);
-    let rest: Vec<Candidate> = members
-        .into_iter()
-        .filter(|member| &*member.zone != "zone-1")
-        .collect();
+    let rest: Vec<Candidate> =
+        members.into_iter().filter(|member| &*member.zone != "zone-1").collect();
     step(&layout, &rest);
 }
 
 #[test]
 fn more_replicas_than_zones_spread_evenly() {
     for (replicas, zones) in [(4, 3), (5, 3), (5, 2), (7, 4), (16, 5)] {
-        let members: Vec<Candidate> = (0..20)
-            .map(|number| member(number, 1000, number % zones))
-            .collect();
+        let members: Vec<Candidate> =
+            (0..20).map(|number| member(number, 1000, number % zones)).collect();
         let mut layout = Layout::founding(64, replicas, members[0].clone());
         for size in [2, 7, 20, 19, 12] {
             layout = step(&layout, &members[..size]);
@@ -323,24 +267,14 @@ fn more_replicas_than_zones_spread_evenly() {
 #[test]
 fn shares_are_capped_by_node_and_zone() {
     // One giant's share is every partition once, and no more.
-    let giant = [
-        member(0, 90_000, 0),
-        member(1, 1000, 0),
-        member(2, 1000, 0),
-        member(3, 2000, 0),
-    ];
+    let giant = [member(0, 90_000, 0), member(1, 1000, 0), member(2, 1000, 0), member(3, 2000, 0)];
     let shares: Vec<f64> = {
         let all: BTreeMap<NodeId, f64> = fair_shares(256, 3, &giant).into_iter().collect();
         giant.iter().map(|member| all[&member.node]).collect()
     };
     assert_eq!(shares, [256.0, 128.0, 128.0, 256.0]);
     // With three zones, each zone's share is all of the ring once, whatever its weight.
-    let zones = [
-        member(0, 10, 0),
-        member(1, 1000, 1),
-        member(2, 3000, 1),
-        member(3, 9000, 2),
-    ];
+    let zones = [member(0, 10, 0), member(1, 1000, 1), member(2, 3000, 1), member(3, 9000, 2)];
     let all: BTreeMap<NodeId, f64> = fair_shares(256, 3, &zones).into_iter().collect();
     let shares: Vec<f64> = zones.iter().map(|member| all[&member.node]).collect();
     assert_eq!(shares, [256.0, 64.0, 192.0, 256.0]);
@@ -355,9 +289,7 @@ fn a_member_without_weight_holds_nothing() {
     assert!(!layout.nodes().contains(&members[2].node));
     assert_eq!(layout.partitions_of(members[2].node).count(), 0);
     // When no member may hold anything, all replicas stay where they are.
-    members
-        .iter_mut()
-        .for_each(|member| member.weight_milli = 0);
+    members.iter_mut().for_each(|member| member.weight_milli = 0);
     assert!(layout.same_places(&layout.next(&members)));
     assert!(layout.same_places(&layout.next(&[])));
 }
@@ -366,16 +298,8 @@ fn a_member_without_weight_holds_nothing() {
 #[test]
 fn what_is_balanced_stays() {
     let first = [(500, 0), (500, 0), (1146, 1), (500, 0)];
-    let second = [
-        (2489, 0),
-        (2469, 0),
-        (35086, 0),
-        (500, 0),
-        (0, 0),
-        (2942, 1),
-        (788, 1),
-        (73789, 2),
-    ];
+    let second =
+        [(2489, 0), (2469, 0), (35086, 0), (500, 0), (0, 0), (2942, 1), (788, 1), (73789, 2)];
     let mut layout = Layout::founding(64, 1, member(0, 1000, 0));
     for members in [&first[..], &second[..]] {
         let member = |(number, &(weight, zone))| member(number, weight, zone);
@@ -390,21 +314,14 @@ fn what_is_balanced_stays() {
 fn leads_are_even_among_nodes_that_share_few_partitions() {
     let weights = [0, 781, 0, 74425, 3087, 0, 0, 558, 2077, 579, 1673, 78676];
     let zones = [0, 4, 0, 4, 2, 0, 0, 2, 4, 1, 1, 0];
-    let members: Vec<Candidate> = (0..12)
-        .map(|number| member(number, weights[number], zones[number]))
-        .collect();
+    let members: Vec<Candidate> =
+        (0..12).map(|number| member(number, weights[number], zones[number])).collect();
     step(&Layout::founding(64, 2, member(0, 1000, 0)), &members);
     for nodes in 2..40 {
         let members: Vec<Candidate> = (0..nodes).map(|n| member(n, mixed(n), n % 3)).collect();
         for partitions in [1, 2, 8, 16] {
-            step(
-                &Layout::founding(partitions, 2, members[0].clone()),
-                &members,
-            );
-            step(
-                &Layout::founding(partitions, 3, members[0].clone()),
-                &members,
-            );
+            step(&Layout::founding(partitions, 2, members[0].clone()), &members);
+            step(&Layout::founding(partitions, 3, members[0].clone()), &members);
         }
     }
 }
@@ -435,14 +352,8 @@ fn a_digest_tells_layouts_apart() {
     assert_ne!(all.digest(), all.next(&members).digest(), "another version");
     assert!(all.same_places(&all.next(&members)));
     // The value is fixed: two builds that disagree about it would never agree on a layout.
-    assert_eq!(
-        format!("{:032x}", founding.digest()),
-        "374a7e4792697bd10cf97a47d9eba381"
-    );
-    assert_eq!(
-        format!("{:032x}", all.digest()),
-        "0e2974b3be114f2c2b3706a2f56c22ec"
-    );
+    assert_eq!(format!("{:032x}", founding.digest()), "374a7e4792697bd10cf97a47d9eba381");
+    assert_eq!(format!("{:032x}", all.digest()), "0e2974b3be114f2c2b3706a2f56c22ec");
 }
 
 #[test]
@@ -454,48 +365,21 @@ fn refuses_bytes_that_are_no_layout() {
         change(&mut unchecked);
         let bytes = postcard::to_stdvec(&unchecked).expect("encodes");
         let result = Layout::try_from(unchecked).map(|_| ());
-        assert_eq!(
-            postcard::from_bytes::<Layout>(&bytes).is_ok(),
-            result.is_ok()
-        );
+        assert_eq!(postcard::from_bytes::<Layout>(&bytes).is_ok(), result.is_ok());
         result
     };
     assert_eq!(decode(&|_| ()), Ok(()));
-    assert_eq!(
-        decode(&|it| it.partitions = 3),
-        Err(LayoutError::Partitions(3))
-    );
-    assert_eq!(
-        decode(&|it| it.partitions = 0),
-        Err(LayoutError::Partitions(0))
-    );
-    assert_eq!(
-        decode(&|it| it.partitions = 1 << 17),
-        Err(LayoutError::Partitions(1 << 17))
-    );
+    assert_eq!(decode(&|it| it.partitions = 3), Err(LayoutError::Partitions(3)));
+    assert_eq!(decode(&|it| it.partitions = 0), Err(LayoutError::Partitions(0)));
+    assert_eq!(decode(&|it| it.partitions = 1 << 17), Err(LayoutError::Partitions(1 << 17)));
     assert_eq!(decode(&|it| it.replicas = 0), Err(LayoutError::Replicas(0)));
-    assert_eq!(
-        decode(&|it| it.replicas = 17),
-        Err(LayoutError::Replicas(17))
-    );
+    assert_eq!(decode(&|it| it.replicas = 17), Err(LayoutError::Replicas(17)));
     assert_eq!(decode(&|it| it.nodes.clear()), Err(LayoutError::Nodes));
     assert_eq!(decode(&|it| it.nodes.swap(0, 1)), Err(LayoutError::Nodes));
-    assert_eq!(
-        decode(&|it| it.nodes.push(NodeId(u64::MAX))),
-        Err(LayoutError::Nodes)
-    );
-    assert_eq!(
-        decode(&|it| it.replicas = 4),
-        Err(LayoutError::Holders(Partition(0)))
-    );
-    assert_eq!(
-        decode(&|it| it.holders.truncate(11)),
-        Err(LayoutError::Holders(Partition(0)))
-    );
-    assert_eq!(
-        decode(&|it| it.holders[3] = 5),
-        Err(LayoutError::Holders(Partition(1)))
-    );
+    assert_eq!(decode(&|it| it.nodes.push(NodeId(u64::MAX))), Err(LayoutError::Nodes));
+    assert_eq!(decode(&|it| it.replicas = 4), Err(LayoutError::Holders(Partition(0))));
+    assert_eq!(decode(&|it| it.holders.truncate(11)), Err(LayoutError::Holders(Partition(0))));
+    assert_eq!(decode(&|it| it.holders[3] = 5), Err(LayoutError::Holders(Partition(1))));
     assert_eq!(
         decode(&|it| it.holders[3] = it.holders[4]),
         Err(LayoutError::Holders(Partition(1)))

@@ -117,10 +117,8 @@ impl Past {
     /// The past that this record and the lease beside it describe.
     pub fn of(memory: &Persisted, lease: Option<Lease>) -> Self {
         let me = memory.members.iter().find(|m| m.node == memory.node);
-        let others = memory
-            .members
-            .iter()
-            .filter(|m| m.node != memory.node && m.status != Status::Removed);
+        let others =
+            memory.members.iter().filter(|m| m.node != memory.node && m.status != Status::Removed);
         Past {
             node: memory.node,
             cluster: memory.cluster,
@@ -242,9 +240,7 @@ impl Applicant<'_> {
         if broken(Variant::NamesakeIgnored) {
             return None;
         }
-        let in_use = |address: &Address| Fault::NameInUse {
-            address: address.clone(),
-        };
+        let in_use = |address: &Address| Fault::NameInUse { address: address.clone() };
         let ours = self.past.and_then(|past| past.cluster);
         // In another cluster, the name belongs to another node.
         let elsewhere = |said: &Testimony| {
@@ -336,16 +332,9 @@ impl Applicant<'_> {
                 }
                 return Some(Verdict::Join { address, theirs });
             }
-            let expects_me = said
-                .known
-                .as_ref()
-                .is_some_and(|known| known.address == *me);
+            let expects_me = said.known.as_ref().is_some_and(|known| known.address == *me);
             if expects_me && !has_company {
-                return Some(Verdict::Wait(Fault::OtherCluster {
-                    address,
-                    theirs,
-                    ours,
-                }));
+                return Some(Verdict::Wait(Fault::OtherCluster { address, theirs, ours }));
             }
         }
         None
@@ -371,9 +360,7 @@ impl Applicant<'_> {
         {
             return ahead;
         }
-        let behind_us = past
-            .lease
-            .map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
+        let behind_us = past.lease.map_or(0, |lease| self.now_us.saturating_sub(lease.alive_us));
         if behind_us <= self.reap_after_us || broken(Variant::OldCopyMerged) {
             return Verdict::Enter { behind: true };
         }
@@ -412,11 +399,7 @@ impl Persisted {
         let Some(me) = self.members.first_mut() else {
             return false;
         };
-        let founder = Candidate {
-            node,
-            weight_milli: me.weight_milli,
-            zone: me.zone.clone(),
-        };
+        let founder = Candidate { node, weight_milli: me.weight_milli, zone: me.zone.clone() };
         let layout = Layout::founding(last.partitions(), last.replicas(), founder);
         me.status = Status::Up;
         (me.layout_seen, me.layout_synced, me.layout_read) = (1, 1, 1);

@@ -84,19 +84,13 @@ impl Birth {
         for address in &identity.seeds {
             let known = seeds.iter().any(|seed| seed.address == *address);
             if *address != identity.address && !known && seeds.len() < MAX_SEEDS {
-                seeds.push(Seed {
-                    address: address.clone(),
-                    asked: 0,
-                    outcome: Outcome::Unknown,
-                });
+                seeds.push(Seed { address: address.clone(), asked: 0, outcome: Outcome::Unknown });
             }
         }
         let first = identity.seeds.first().cloned();
         Birth {
             seeds,
-            is_first: first
-                .as_ref()
-                .is_none_or(|first| *first == identity.address),
+            is_first: first.as_ref().is_none_or(|first| *first == identity.address),
             first,
             started_ms: None,
             next_question_ms: 0,
@@ -114,10 +108,7 @@ impl Birth {
 
     /// The seeds' addresses, without this node's own.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
-        let others = self
-            .seeds
-            .iter()
-            .filter(|seed| seed.outcome != Outcome::Myself);
+        let others = self.seeds.iter().filter(|seed| seed.outcome != Outcome::Myself);
         others.map(|seed| &seed.address)
     }
 
@@ -226,9 +217,7 @@ impl Birth {
             return NotReady::Seeking;
         }
         let seeds: Vec<String> = self.addresses().map(ToString::to_string).collect();
-        NotReady::NoSeedAnswers {
-            seeds: seeds.join(", "),
-        }
+        NotReady::NoSeedAnswers { seeds: seeds.join(", ") }
     }
 }
 
@@ -285,17 +274,10 @@ impl Membership {
     fn found(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
         let founder = self.candidate_of(self.me());
-        let Identity {
-            partitions,
-            replicas,
-            ..
-        } = self.identity;
+        let Identity { partitions, replicas, .. } = self.identity;
         self.birth.has_founded = true;
-        self.birth.has_company = self
-            .birth
-            .seeds
-            .iter()
-            .any(|seed| seed.outcome == Outcome::NoCluster);
+        self.birth.has_company =
+            self.birth.seeds.iter().any(|seed| seed.outcome == Outcome::NoCluster);
         self.gossip.caught_up();
         self.take_layout(Layout::founding(partitions, replicas, founder));
         self.take_as_synced();

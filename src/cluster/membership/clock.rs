@@ -36,8 +36,7 @@ impl ClockFilter {
             // The arithmetic wraps, because a peer may claim any time; its clock is only one of
             // several.
             let offset_us = theirs_us.wrapping_sub(middle_us) as i64;
-            self.samples
-                .push_back((trip_us, offset_us.wrapping_add(base_us)));
+            self.samples.push_back((trip_us, offset_us.wrapping_add(base_us)));
             if self.samples.len() > CLOCK_SAMPLES {
                 self.samples.pop_front();
             }

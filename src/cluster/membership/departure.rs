@@ -86,9 +86,8 @@ impl Membership {
         let named = newest.layout.nodes().contains(&self.identity.node);
         // This node reads from the layout itself, which shows that the members that are down hold
         // what they should, too.
-        let mut others = self
-            .others()
-            .filter(|member| self.counts(member) && self.is_up(member.node));
+        let mut others =
+            self.others().filter(|member| self.counts(member) && self.is_up(member.node));
         !named
             && self.is_fit()
             && self.me().layout_read == newest.stamp.0

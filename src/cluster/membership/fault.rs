@@ -12,22 +12,14 @@ pub enum Fault {
         "{address} belongs to cluster {theirs}, this node to {ours}: one of them has a wrong seed \
          list, or its data directory comes from elsewhere"
     )]
-    OtherCluster {
-        address: Address,
-        theirs: ClusterId,
-        ours: ClusterId,
-    },
+    OtherCluster { address: Address, theirs: ClusterId, ours: ClusterId },
     #[error(
         "the data directory holds the cluster {ours}, which was founded without other seeds, and \
          the seed {address} belongs to cluster {theirs}; nothing was changed. To go on with the \
          cluster in it, take that seed out of node.seeds. To have this node join the other one, \
          give it an empty data_dir; `kinfold backup` and `kinfold restore` take its items along"
     )]
-    OwnCluster {
-        address: Address,
-        theirs: ClusterId,
-        ours: ClusterId,
-    },
+    OwnCluster { address: Address, theirs: ClusterId, ours: ClusterId },
     #[error(
         "the names {known} and {refused} give the same node id; {refused} is not a member until \
          its node has another name"

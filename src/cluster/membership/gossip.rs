@@ -239,11 +239,7 @@ impl Membership {
         self.gossip.urgent_due_ms = now_ms + self.pace.urgent_interval_ms;
         for (to, address) in &peers {
             let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-            self.out.push(Gossip::Send {
-                to: *to,
-                address: address.clone(),
-                message,
-            });
+            self.out.push(Gossip::Send { to: *to, address: address.clone(), message });
         }
         let greet_all = std::mem::take(&mut self.gossip.greet_seeds);
         let greet_one = regular && (peers.is_empty() || dice().is_multiple_of(ROUNDS_PER_SEED));
@@ -254,13 +250,9 @@ impl Membership {
 
     /// Random live peers; if this node believes none to be alive, random ones.
     fn draw_peers(&self, count: usize, dice: &mut dyn FnMut() -> u64) -> Vec<(NodeId, Address)> {
-        let all = || {
-            self.others()
-                .map(|member| (member.node, member.address.clone()))
-        };
-        let mut peers: Vec<(NodeId, Address)> = all()
-            .filter(|(node, _)| self.detector.is_up(*node))
-            .collect();
+        let all = || self.others().map(|member| (member.node, member.address.clone()));
+        let mut peers: Vec<(NodeId, Address)> =
+            all().filter(|(node, _)| self.detector.is_up(*node)).collect();
         if peers.is_empty() {
             peers = all().collect();
         }
@@ -276,15 +268,10 @@ impl Membership {
     /// Contacts all seeds that are no live members, or one of them.
     fn contact_seeds(&mut self, all: bool, now_us: u64, dice: &mut dyn FnMut() -> u64) {
         let is_live_member = |address: &Address| {
-            self.others()
-                .any(|m| m.address == *address && self.detector.is_up(m.node))
+            self.others().any(|m| m.address == *address && self.detector.is_up(m.node))
         };
-        let mut seeds: Vec<Address> = self
-            .birth
-            .addresses()
-            .filter(|address| !is_live_member(address))
-            .cloned()
-            .collect();
+        let mut seeds: Vec<Address> =
+            self.birth.addresses().filter(|address| !is_live_member(address)).cloned().collect();
         if !all && !seeds.is_empty() {
             let index = (dice() % seeds.len() as u64) as usize;
             seeds = vec![seeds.swap_remove(index)];
@@ -295,11 +282,7 @@ impl Membership {
         }
         for (to, address) in self.birth.waiting() {
             let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-            self.out.push(Gossip::Send {
-                to,
-                address,
-                message,
-            });
+            self.out.push(Gossip::Send { to, address, message });
         }
     }
 
@@ -307,9 +290,7 @@ impl Membership {
     pub(super) fn notice_pause(&mut self, now_ms: u64) {
         let Some(ticked_ms) = self.gossip.ticked_ms.replace(now_ms) else {
             let remembered: Vec<NodeId> = self.others().map(|member| member.node).collect();
-            remembered
-                .into_iter()
-                .for_each(|node| self.detector.expect(node, now_ms));
+            remembered.into_iter().for_each(|node| self.detector.expect(node, now_ms));
             return;
         };
         let slept_ms = now_ms.saturating_sub(ticked_ms);
@@ -361,25 +342,13 @@ impl Membership {
                 // The other node has a cluster. This node joins only the cluster of a seed, or of a
                 // node that knows it from before.
                 self.birth.ask_soon();
-                if summary
-                    .members
-                    .iter()
-                    .any(|pulse| pulse.node == self.identity.node)
-                {
+                if summary.members.iter().any(|pulse| pulse.node == self.identity.node) {
                     let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
-                    self.out.push(Gossip::Send {
-                        to: from,
-                        address: summary.address,
-                        message,
-                    });
+                    self.out.push(Gossip::Send { to: from, address: summary.address, message });
                 }
             }
             (Some(ours), Some(theirs)) if ours != theirs => {
-                self.fault(Fault::OtherCluster {
-                    address: summary.address.clone(),
-                    theirs,
-                    ours,
-                });
+                self.fault(Fault::OtherCluster { address: summary.address.clone(), theirs, ours });
                 // The news make the other side report the same fault.
                 let news = self.news(Some(&summary), now_us);
                 self.send_news(from, summary.address, news);
@@ -404,9 +373,7 @@ impl Membership {
         if from == self.identity.node || !self.birth.is_durable() {
             return;
         }
-        let answered = news
-            .answers
-            .filter(|answered| self.gossip.is_mine(answered.round));
+        let answered = news.answers.filter(|answered| self.gossip.is_mine(answered.round));
         if !self.is_of_cluster(from, &news, answered, now_ms) {
             return;
         }
@@ -439,10 +406,7 @@ impl Membership {
                 self.gossip.caught_up();
             }
             let clock = self.clocks.entry(from).or_default();
-            let base_us = expiry::base_us(Now {
-                wall_us: now_us,
-                monotonic_ms: now_ms,
-            });
+            let base_us = expiry::base_us(Now { wall_us: now_us, monotonic_ms: now_ms });
             clock.add(answered.wall_us, news.wall_us, now_us, base_us);
         }
         if news.wants.is_empty() && better.is_empty() && lacking.is_empty() {
@@ -450,9 +414,7 @@ impl Membership {
         }
         let mut reply = self.news(None, now_us);
         let wanted = news.wants.members.iter().take(MAX_MEMBERS);
-        reply.members = wanted
-            .filter_map(|node| self.members.get(node).cloned())
-            .collect();
+        reply.members = wanted.filter_map(|node| self.members.get(node).cloned()).collect();
         if news.wants.layouts {
             reply.layouts = self.layouts();
         }
@@ -485,11 +447,7 @@ impl Membership {
             }
             (None, Some(cluster)) => answered.is_some() && self.adopt(cluster, news),
             (Some(ours), Some(theirs)) if ours != theirs => {
-                self.fault(Fault::OtherCluster {
-                    address: news.address.clone(),
-                    theirs,
-                    ours,
-                });
+                self.fault(Fault::OtherCluster { address: news.address.clone(), theirs, ours });
                 false
             }
             // The other node had no cluster when it wrote this; it will join.
@@ -503,9 +461,7 @@ impl Membership {
         if self.gossip.is_mine(summary.round) {
             self.birth.on_myself(summary.round);
         } else if summary.address != self.identity.address {
-            self.fault(Fault::SameName {
-                address: summary.address,
-            });
+            self.fault(Fault::SameName { address: summary.address });
         }
     }
 
@@ -516,10 +472,8 @@ impl Membership {
             address: self.identity.address.clone(),
             wall_us: now_us,
             may_found: self.birth.may_found(),
-            answers: answers.map(|summary| Answered {
-                round: summary.round,
-                wall_us: summary.wall_us,
-            }),
+            answers: answers
+                .map(|summary| Answered { round: summary.round, wall_us: summary.wall_us }),
             members: Vec::new(),
             pulses: Vec::new(),
             layouts: Vec::new(),
@@ -532,11 +486,7 @@ impl Membership {
     /// The message goes to the address that the peer has just given, which may be newer than the
     /// member list.
     fn send_news(&mut self, to: NodeId, address: Address, news: News) {
-        self.out.push(Gossip::Send {
-            to,
-            address,
-            message: GossipMessage::News(Box::new(news)),
-        });
+        self.out.push(Gossip::Send { to, address, message: GossipMessage::News(Box::new(news)) });
     }
 
     /// Adds what the sender of the summary lacks, and what this node wants from it. A node that
@@ -545,11 +495,7 @@ impl Membership {
         let theirs: BTreeMap<NodeId, &Pulse> = if seeks {
             BTreeMap::new()
         } else {
-            summary
-                .members
-                .iter()
-                .map(|pulse| (pulse.node, pulse))
-                .collect()
+            summary.members.iter().map(|pulse| (pulse.node, pulse)).collect()
         };
         for member in self.members.values() {
             match theirs.get(&member.node) {

@@ -100,9 +100,7 @@ impl History {
     }
 
     fn names(&self, node: NodeId) -> bool {
-        self.placed
-            .iter()
-            .any(|placed| placed.layout.nodes().binary_search(&node).is_ok())
+        self.placed.iter().any(|placed| placed.layout.nodes().binary_search(&node).is_ok())
     }
 
     /// Something changed that may decide which layouts are read or dropped.
@@ -313,9 +311,7 @@ impl Membership {
         let read_by_all = counted.map(|member| member.layout_read).min();
         let keep_from = read_by_all.filter(|_| knows_all).unwrap_or(0).min(reading);
         let before = self.history.placed.len();
-        self.history
-            .placed
-            .retain(|placed| placed.stamp.0 >= keep_from);
+        self.history.placed.retain(|placed| placed.stamp.0 >= keep_from);
         if moved || self.history.placed.len() < before {
             self.out.push(Gossip::LayoutChanged);
             self.standing_changed();
@@ -327,11 +323,7 @@ impl Membership {
 
     /// The version from which this node reads is on its disk, so it can tell the others.
     pub(super) fn announce_reading(&mut self, durable: u64) {
-        if self
-            .history
-            .announce
-            .is_some_and(|revision| durable >= revision)
-        {
+        if self.history.announce.is_some_and(|revision| durable >= revision) {
             self.history.announce = None;
             let reading = self.history.reading;
             let me = self.me_mut();

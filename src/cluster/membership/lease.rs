@@ -50,10 +50,7 @@ impl Lease {
     }
 
     fn reaching(self, ahead: u64) -> Lease {
-        Lease {
-            heartbeat: self.heartbeat + ahead,
-            ..self
-        }
+        Lease { heartbeat: self.heartbeat + ahead, ..self }
     }
 
     /// The stored form: JSON, so that later releases may add to it.

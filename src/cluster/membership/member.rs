@@ -131,13 +131,7 @@ impl Member {
     pub(super) fn standing(&self) -> (u64, u64, Status, [u64; 3], u32) {
         let layouts = [self.layout_seen, self.layout_synced, self.layout_read];
         let status = self.status;
-        (
-            self.born,
-            self.incarnation,
-            status,
-            layouts,
-            self.synced_tag,
-        )
+        (self.born, self.incarnation, status, layouts, self.synced_tag)
     }
 
     pub(super) fn pulse(&self) -> Pulse {
@@ -190,13 +184,7 @@ pub struct Pulse {
 
 impl Pulse {
     pub(super) fn rank(&self) -> Rank {
-        (
-            self.born,
-            self.status == Status::Removed,
-            self.incarnation,
-            self.status,
-            self.heartbeat,
-        )
+        (self.born, self.status == Status::Removed, self.incarnation, self.status, self.heartbeat)
     }
 
     /// Identifies one start of one birth: entries with the same life differ only in the fields of a

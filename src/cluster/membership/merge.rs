@@ -14,10 +14,7 @@ const IMPOSTURES_FORGIVEN: u32 = 2;
 impl Membership {
     /// Joins the cluster of a node that this one asked. Returns false if it cannot.
     pub(super) fn adopt(&mut self, cluster: ClusterId, news: &News) -> bool {
-        let past = news
-            .members
-            .iter()
-            .find(|member| member.node == self.identity.node);
+        let past = news.members.iter().find(|member| member.node == self.identity.node);
         if let Some(past) = past {
             if past.name != self.identity.name {
                 self.become_unfit(Fault::NameTaken {
@@ -29,9 +26,7 @@ impl Membership {
             // The members know this node, but it knows nothing: it was wiped.
             let Some(incarnation) = past.incarnation.max(self.me().incarnation).checked_add(1)
             else {
-                self.fault(Fault::Exhausted {
-                    address: news.address.clone(),
-                });
+                self.fault(Fault::Exhausted { address: news.address.clone() });
                 return false;
             };
             self.be_born(incarnation);
@@ -42,10 +37,7 @@ impl Membership {
         if let Some(layout) = news.layouts.last() {
             let (partitions, replicas) = (layout.partitions(), layout.replicas());
             if (partitions, replicas) != (self.identity.partitions, self.identity.replicas) {
-                self.fault(Fault::RingDiffers {
-                    partitions,
-                    replicas,
-                });
+                self.fault(Fault::RingDiffers { partitions, replicas });
             }
         }
         true
@@ -61,13 +53,8 @@ impl Membership {
 
     pub(super) fn merge_layout(&mut self, layout: Layout, from: &Address) {
         let ring = |layout: &Layout| (layout.partitions(), layout.replicas());
-        if self
-            .layout()
-            .is_some_and(|known| ring(known) != ring(&layout))
-        {
-            self.fault(Fault::ForeignLayout {
-                address: from.clone(),
-            });
+        if self.layout().is_some_and(|known| ring(known) != ring(&layout)) {
+            self.fault(Fault::ForeignLayout { address: from.clone() });
         } else {
             self.take_layout(layout);
         }
@@ -98,10 +85,7 @@ impl Membership {
             }
         };
         if let Some(known) = clash {
-            self.fault(Fault::NameTaken {
-                known,
-                refused: theirs.name,
-            });
+            self.fault(Fault::NameTaken { known, refused: theirs.name });
             return;
         }
         let (node, status) = (theirs.node, theirs.status);

@@ -85,9 +85,7 @@ impl Membership {
         };
         let mine = order(self.me());
         self.me().status != Status::Removed
-            && !self
-                .others()
-                .any(|member| order(member) < mine && self.is_up(member.node))
+            && !self.others().any(|member| order(member) < mine && self.is_up(member.node))
     }
 
     /// The members that may hold data. A member that was up remains one while it is down, because a
@@ -101,11 +99,7 @@ impl Membership {
             }
             Status::Leaving | Status::Removed => false,
         };
-        self.members
-            .values()
-            .filter(counts)
-            .map(|member| self.candidate_of(member))
-            .collect()
+        self.members.values().filter(counts).map(|member| self.candidate_of(member)).collect()
     }
 
     pub(super) fn candidate_of(&self, member: &Member) -> Candidate {

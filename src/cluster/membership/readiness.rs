@@ -27,9 +27,7 @@ impl Membership {
             Status::Up | Status::Leaving => {}
         }
         // Data that is written at this moment would be on the founder only.
-        let alone = self
-            .layout()
-            .is_some_and(|layout| layout.nodes().len() == 1);
+        let alone = self.layout().is_some_and(|layout| layout.nodes().len() == 1);
         let others_wait = self.others().any(|member| member.status == Status::Joining);
         if alone && (others_wait || self.birth.expects_others(now_ms)) {
             return Err(NotReady::Forming);

@@ -53,18 +53,13 @@ fn ten_that_join_one_after_another_make_one_layout() {
 
 #[test]
 fn of_two_layouts_of_one_version_everyone_keeps_the_same() {
-    let candidate = |name: &str| Candidate {
-        node: NodeId::of(name),
-        weight_milli: 1_000,
-        zone: "z".into(),
-    };
+    let candidate =
+        |name: &str| Candidate { node: NodeId::of(name), weight_milli: 1_000, zone: "z".into() };
     let founding = Layout::founding(32, 3, candidate("a"));
     let rivals = ["b", "c"].map(|name| founding.next(&[candidate("a"), candidate(name)]));
     let kept = |order: [&Layout; 3]| {
         let mut membership = network::lone_membership("a");
-        order
-            .into_iter()
-            .for_each(|layout| membership.take_layout(layout.clone()));
+        order.into_iter().for_each(|layout| membership.take_layout(layout.clone()));
         membership.layout().expect("one was taken").digest()
     };
     let greater = rivals[0].digest().max(rivals[1].digest());
@@ -81,36 +76,21 @@ fn a_restart_needs_no_seed() {
     let cluster = network.node("a").cluster();
     let (version, incarnation) = {
         let c = network.node("c");
-        (
-            c.layout().expect("in a cluster").version(),
-            c.me().incarnation,
-        )
+        (c.layout().expect("in a cluster").version(), c.me().incarnation)
     };
     ABC.iter().for_each(|name| network.stop(name));
     // The seed list contains only an address where no node listens, and c has another port.
     network.reconfigure("c", "c:2", &["nowhere:1"]);
     network.start("b");
     network.start("c");
-    assert!(matches!(
-        network.node("b").is_ready(network.now_ms()),
-        Err(NotReady::CatchingUp)
-    ));
+    assert!(matches!(network.node("b").is_ready(network.now_ms()), Err(NotReady::CatchingUp)));
     let now_ms = network.now_ms();
-    network
-        .settle(&["b", "c"], now_ms + 3_000)
-        .expect("two find one another");
+    network.settle(&["b", "c"], now_ms + 3_000).expect("two find one another");
     let c = network.node("c");
     assert_eq!(c.cluster(), cluster);
-    assert_eq!(
-        c.layout().expect("in a cluster").version(),
-        version,
-        "a crash is not a leave"
-    );
+    assert_eq!(c.layout().expect("in a cluster").version(), version, "a crash is not a leave");
     assert_eq!(c.me().incarnation, incarnation + 1);
-    assert_eq!(
-        network.node("b").address(NodeId::of("c")).map(|a| &**a),
-        Some("c:2")
-    );
+    assert_eq!(network.node("b").address(NodeId::of("c")).map(|a| &**a), Some("c:2"));
     assert_eq!(network.renewals("c"), 0);
     assert_eq!(c.is_ready(network.now_ms()), Ok(()));
 }
@@ -192,10 +172,7 @@ fn an_answer_to_someone_else_is_nobodys_invitation() {
         let out = membership.tick(10, 10, &mut || 7);
         out.into_iter()
             .find_map(|gossip| match gossip {
-                Gossip::Contact {
-                    message: GossipMessage::Summary(summary),
-                    ..
-                } => Some(*summary),
+                Gossip::Contact { message: GossipMessage::Summary(summary), .. } => Some(*summary),
                 _ => None,
             })
             .expect("a node without a cluster asks")
@@ -223,23 +200,10 @@ fn two_names_with_one_id_are_refused() {
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
     assert_eq!(network.node("double").cluster(), None);
-    let not_ready = network
-        .node("double")
-        .is_ready(network.now_ms())
-        .unwrap_err();
-    assert!(
-        matches!(not_ready, NotReady::Fault(Fault::NameTaken { .. })),
-        "{not_ready:?}"
-    );
+    let not_ready = network.node("double").is_ready(network.now_ms()).unwrap_err();
+    assert!(matches!(not_ready, NotReady::Fault(Fault::NameTaken { .. })), "{not_ready:?}");
     assert!(network.is_settled(&["a", "b"]));
-    assert_eq!(
-        &*network
-            .node("a")
-            .member(NodeId::of("b"))
-            .expect("a member")
-            .name,
-        "b"
-    );
+    assert_eq!(&*network.node("a").member(NodeId::of("b")).expect("a member").name, "b");
 }
 
 #[test]
@@ -255,12 +219,7 @@ fn one_name_used_twice_is_reported() {
     let now_ms = network.now_ms();
     network.run_until(now_ms + 20_000);
     let faults = network.faults();
-    assert!(
-        faults
-            .iter()
-            .any(|(_, fault)| matches!(fault, Fault::SameName { .. })),
-        "{faults:?}"
-    );
+    assert!(faults.iter().any(|(_, fault)| matches!(fault, Fault::SameName { .. })), "{faults:?}");
 }
 
 #[test]
@@ -294,26 +253,18 @@ fn the_catalog_spreads_and_settles() {
     network.add_all(&ABC, &ABC);
     ABC.iter().for_each(|name| network.start(name));
     // Before there is a cluster, too, a config file proposes tables.
-    network.change_catalog("c", |c| {
-        c.propose_table("carts", TableDefinition::default())
-    });
+    network.change_catalog("c", |c| c.propose_table("carts", TableDefinition::default()));
     network.settle(&ABC, 3_000).expect("three settle");
     assert!(network.node("a").catalog().table("carts").is_some());
     let changed_ms = network.now_ms();
     network.change_catalog("a", |c| c.set_table("one", TableDefinition::default()));
     network.change_catalog("b", |c| c.set_table("two", TableDefinition::default()));
-    let settled_ms = network
-        .settle(&ABC, changed_ms + 1_000)
-        .expect("at once, not at a round");
+    let settled_ms = network.settle(&ABC, changed_ms + 1_000).expect("at once, not at a round");
     for name in ABC {
         let catalog = network.node(name).catalog();
         assert!(catalog.table("one").is_some() && catalog.table("two").is_some());
     }
-    assert!(
-        settled_ms - changed_ms < 500,
-        "{} ms",
-        settled_ms - changed_ms
-    );
+    assert!(settled_ms - changed_ms < 500, "{} ms", settled_ms - changed_ms);
 }
 
 #[test]
@@ -324,9 +275,7 @@ fn two_proposals_at_once_settle() {
     for name in ["a", "b", "c", "d"] {
         network.start(name);
     }
-    network
-        .settle(&["a", "b", "c", "d"], 4_000)
-        .expect("four settle");
+    network.settle(&["a", "b", "c", "d"], 4_000).expect("four settle");
     let version = network.node("a").layout().expect("in a cluster").version();
     // Each half gets a new node of its own, and proposes a layout with it.
     network.split(&["a", "b", "e"]);
@@ -346,15 +295,7 @@ fn two_proposals_at_once_settle() {
     // The first version has only one half's new node; the next one has both.
     network.run_until(now_ms + 10_000);
     assert!(network.is_settled(&names), "{}", network.describe());
-    assert_eq!(
-        network
-            .node("a")
-            .layout()
-            .expect("in a cluster")
-            .nodes()
-            .len(),
-        6
-    );
+    assert_eq!(network.node("a").layout().expect("in a cluster").nodes().len(), 6);
 }
 
 #[test]
@@ -366,12 +307,7 @@ fn a_weightless_node_takes_part_without_data() {
     network.settle(&ABC, 6_000).expect("three settle");
     let c = network.node("c");
     assert_eq!(c.me().status, Status::Up);
-    assert!(
-        !c.layout()
-            .expect("in a cluster")
-            .nodes()
-            .contains(&NodeId::of("c"))
-    );
+    assert!(!c.layout().expect("in a cluster").nodes().contains(&NodeId::of("c")));
 }
 
 #[test]

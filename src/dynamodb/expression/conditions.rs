@@ -18,13 +18,8 @@ const COMPARISONS: [(&str, Comparison); 7] = [
     (">=", Comparison::AtLeast),
 ];
 /// The functions that are conditions.
-pub(super) const TESTS: [&str; 5] = [
-    "attribute_exists",
-    "attribute_not_exists",
-    "attribute_type",
-    "begins_with",
-    "contains",
-];
+pub(super) const TESTS: [&str; 5] =
+    ["attribute_exists", "attribute_not_exists", "attribute_type", "begins_with", "contains"];
 /// The types that have an order.
 pub(super) const ORDERED: [&str; 3] = ["S", "N", "B"];
 /// The most values after `IN`.
@@ -49,12 +44,8 @@ pub(super) fn check_limits(low: &Value, high: &Value) -> Result<()> {
 
 impl Parser<'_> {
     pub fn condition(&mut self) -> Result<Condition> {
-        let all = |parser: &mut Self| {
-            Ok(joined(
-                parser.several("AND", Self::negation)?,
-                Condition::All,
-            ))
-        };
+        let all =
+            |parser: &mut Self| Ok(joined(parser.several("AND", Self::negation)?, Condition::All));
         Ok(joined(self.several("OR", all)?, Condition::Any))
     }
 

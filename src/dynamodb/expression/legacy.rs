@@ -84,10 +84,7 @@ fn compare(path: Path, operator: &str, values: Vec<Value>) -> Result<Condition> 
         "BEGINS_WITH" => &["S", "B"],
         _ => &ORDERED,
     };
-    if let Some(wrong) = values
-        .iter()
-        .find(|value| !types.contains(&value.type_name()))
-    {
+    if let Some(wrong) = values.iter().find(|value| !types.contains(&value.type_name())) {
         return Err(error::argument_type(operator, wrong.type_name()));
     }
     let it = Operand::Path(path.clone());
@@ -102,10 +99,7 @@ fn compare(path: Path, operator: &str, values: Vec<Value>) -> Result<Condition> 
         }
         ("NOT_CONTAINS", [value]) => {
             let contains = Condition::Compare(it, Comparison::Contains, operand(value));
-            return Ok(Condition::All(vec![
-                Condition::Exists(path),
-                contains.negated(),
-            ]));
+            return Ok(Condition::All(vec![Condition::Exists(path), contains.negated()]));
         }
         ("EQ", [value]) => (Comparison::Equal, value),
         ("NE", [value]) => (Comparison::Unequal, value),
@@ -144,11 +138,7 @@ pub fn update(request: &Members<'_>) -> Result<Update> {
         };
         Ok((path, change))
     };
-    attributes
-        .names()
-        .map(one)
-        .collect::<Result<_>>()
-        .map(Update)
+    attributes.names().map(one).collect::<Result<_>>().map(Update)
 }
 
 /// `AttributesToGet`.

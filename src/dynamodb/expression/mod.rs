@@ -66,19 +66,14 @@ fn defined<'j>(request: &Members<'j>, member: &str, sign: char) -> Result<Member
 impl Placeholders {
     fn of(request: &Members<'_>) -> Result<Self> {
         let mut placeholders = Placeholders::default();
-        let (names, values) = (
-            defined(request, NAMES, '#')?,
-            defined(request, VALUES, ':')?,
-        );
+        let (names, values) = (defined(request, NAMES, '#')?, defined(request, VALUES, ':')?);
         for key in names.names() {
             let name = names.text(key)?.filter(|name| !name.is_empty());
             let name = name.ok_or_else(|| error::empty_name(key))?;
             placeholders.names.insert(key.to_owned(), name);
         }
         for key in values.names() {
-            let value = values
-                .value(key)
-                .and_then(|value| value.ok_or_else(error::no_type));
+            let value = values.value(key).and_then(|value| value.ok_or_else(error::no_type));
             let value = value.map_err(|error| match error.kind {
                 Kind::Validation => error::bad_value(error.message, key),
                 _ => error,
@@ -107,10 +102,7 @@ impl<'r, 'j> Expressions<'r, 'j> {
             let are = if modern.len() == 1 { "is" } else { "are" };
             return Err(error::values_alone(modern.join(" and "), are));
         }
-        Ok(Expressions {
-            request,
-            placeholders: Placeholders::of(request)?,
-        })
+        Ok(Expressions { request, placeholders: Placeholders::of(request)? })
     }
 
     /// Parses the expression in a member, if the request has it.
@@ -129,9 +121,7 @@ impl<'r, 'j> Expressions<'r, 'j> {
             }
             bytes => Err(error::expression_too_long(bytes)),
         };
-        parsed
-            .map(Some)
-            .map_err(|error| error::in_expression(member, error.message))
+        parsed.map(Some).map_err(|error| error::in_expression(member, error.message))
     }
 
     /// The condition in an expression, or in the legacy parameter for the same.
@@ -157,16 +147,9 @@ impl<'r, 'j> Expressions<'r, 'j> {
 
     /// Refuses placeholders that no expression has.
     pub fn done(self) -> Result<()> {
-        let Placeholders {
-            names,
-            values,
-            used,
-            ..
-        } = self.placeholders;
-        let defined: [(_, Vec<String>); 2] = [
-            (NAMES, names.into_keys().collect()),
-            (VALUES, values.into_keys().collect()),
-        ];
+        let Placeholders { names, values, used, .. } = self.placeholders;
+        let defined: [(_, Vec<String>); 2] =
+            [(NAMES, names.into_keys().collect()), (VALUES, values.into_keys().collect())];
         for (member, mut keys) in defined {
             keys.retain(|key| !used.contains(key));
             if !keys.is_empty() {

@@ -114,14 +114,7 @@ impl<'t> Parser<'t> {
         let [before, token, after] =
             [self.next.saturating_sub(1), self.next, self.next + 1].map(|it| self.token(it));
         let near = self.text[before.at..after.at + after.text.len()].trim();
-        error::syntax(
-            if token.class == Class::End {
-                "<EOF>"
-            } else {
-                token.text
-            },
-            near,
-        )
+        error::syntax(if token.class == Class::End { "<EOF>" } else { token.text }, near)
     }
 
     /// Takes the next token if it is this sign, or this word in whichever case.
@@ -199,9 +192,7 @@ impl<'t> Parser<'t> {
     /// The name of an attribute, a member, or a table.
     pub fn name(&mut self) -> Result<String> {
         let token = self.peek();
-        let is_keyword = KEYWORDS
-            .iter()
-            .any(|word| word.eq_ignore_ascii_case(token.text));
+        let is_keyword = KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(token.text));
         let name = match (token.class, &self.source) {
             (Class::Quoted, _) if token.text.len() > 2 => token.unquoted(),
             (Class::Word, _) if !is_keyword => {
@@ -232,12 +223,11 @@ impl<'t> Parser<'t> {
                 path.steps.push(Step::Member(self.name()?));
             } else if self.eat("[") {
                 let token = self.peek();
-                path.steps
-                    .push(match (token.class, token.text.parse::<u32>()) {
-                        (Class::Number, Ok(place)) => Step::Element(place as usize),
-                        (Class::Text, _) => Step::Member(token.unquoted()),
-                        _ => return Err(self.unexpected()),
-                    });
+                path.steps.push(match (token.class, token.text.parse::<u32>()) {
+                    (Class::Number, Ok(place)) => Step::Element(place as usize),
+                    (Class::Text, _) => Step::Member(token.unquoted()),
+                    _ => return Err(self.unexpected()),
+                });
                 self.next += 1;
                 self.expect("]")?;
             } else {
@@ -261,10 +251,7 @@ impl<'t> Parser<'t> {
     pub fn keep_apart<'p>(&mut self, paths: impl Iterator<Item = &'p Path>) {
         let mut paths: Vec<(&Path, usize)> = paths.zip(0..).collect();
         paths.sort_unstable();
-        for pair in paths
-            .windows(2)
-            .filter(|it| it[0].0.attribute == it[1].0.attribute)
-        {
+        for pair in paths.windows(2).filter(|it| it[0].0.attribute == it[1].0.attribute) {
             let mut steps = pair[0].0.steps.iter().zip(&pair[1].0.steps);
             let how = match steps.find(|(one, other)| one != other) {
                 None => "overlap",

@@ -43,11 +43,7 @@ pub fn tokens(text: &str, is_statement: bool) -> Vec<Token<'_>> {
     let (mut all, mut rest) = (Vec::new(), text.trim_start());
     loop {
         let (class, length) = first(rest, is_statement);
-        all.push(Token {
-            class,
-            text: &rest[..length],
-            at: text.len() - rest.len(),
-        });
+        all.push(Token { class, text: &rest[..length], at: text.len() - rest.len() });
         if class == Class::End {
             return all;
         }
@@ -58,9 +54,7 @@ pub fn tokens(text: &str, is_statement: bool) -> Vec<Token<'_>> {
 /// The class and the length of the first token.
 fn first(text: &str, is_statement: bool) -> (Class, usize) {
     let run = |from: usize, fits: fn(char) -> bool| {
-        text[from..]
-            .find(|it| !fits(it))
-            .map_or(text.len(), |length| from + length)
+        text[from..].find(|it| !fits(it)).map_or(text.len(), |length| from + length)
     };
     let digits = |from| run(from, |it| it.is_ascii_digit());
     let Some(letter) = text.chars().next() else {

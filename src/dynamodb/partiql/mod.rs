@@ -60,35 +60,21 @@ impl Asked {
     /// The key of the one item that its `WHERE` names.
     fn key(&self, context: &Context<'_>, action: Action) -> Result<Attributes> {
         let table = context.table(&self.statement.table, action)?;
-        let condition = self
-            .statement
-            .condition
-            .as_ref()
-            .filter(|_| self.statement.index.is_none());
+        let condition =
+            self.statement.condition.as_ref().filter(|_| self.statement.index.is_none());
         let only = |name: &String| match &choices(condition?, name)?[..] {
             [value] => Some((name.clone(), value.clone())),
             _ => None,
         };
-        let key: Option<Attributes> = table
-            .shape()
-            .keys
-            .iter()
-            .map(|key| only(&key.name))
-            .collect();
+        let key: Option<Attributes> =
+            table.shape().keys.iter().map(|key| only(&key.name)).collect();
         key.ok_or_else(error::where_lacks_key)
     }
 
     /// The read of one item that a `SELECT` is.
     fn get(&self, context: &Context<'_>, is_strong: bool) -> Result<(String, Attributes, Showing)> {
-        let showing = Showing {
-            projection: None,
-            is_strong,
-        };
-        Ok((
-            self.statement.table.clone(),
-            self.key(context, Action::Read)?,
-            showing,
-        ))
+        let showing = Showing { projection: None, is_strong };
+        Ok((self.statement.table.clone(), self.key(context, Action::Read)?, showing))
     }
 
     /// What a `SELECT` shows of the item that was read for it.
@@ -97,11 +83,7 @@ impl Asked {
             return Ok(None);
         };
         let item = json::read_item(found.as_bytes())?;
-        let holds = self
-            .statement
-            .condition
-            .as_ref()
-            .is_none_or(|it| it.holds(&item));
+        let holds = self.statement.condition.as_ref().is_none_or(|it| it.holds(&item));
         Ok(holds.then(|| selected(paths.as_deref(), &item)))
     }
 
@@ -115,32 +97,17 @@ impl Asked {
         let condition = self.statement.condition;
         let (wish, condition) = match self.statement.act {
             Act::Insert(item) => (plain(Verb::Put, item)?, Some(is_absent)),
-            Act::Update(update, returns) => (
-                Wish {
-                    update,
-                    returns,
-                    ..plain(Verb::Update, key?)?
-                },
-                condition,
-            ),
+            Act::Update(update, returns) => {
+                (Wish { update, returns, ..plain(Verb::Update, key?)? }, condition)
+            }
             Act::Delete(returns @ (Returns::Nothing | Returns::AllOld)) => {
                 let either = Condition::Any([is_absent].into_iter().chain(condition).collect());
-                (
-                    Wish {
-                        returns,
-                        ..plain(Verb::Delete, key?)?
-                    },
-                    Some(either),
-                )
+                (Wish { returns, ..plain(Verb::Delete, key?)? }, Some(either))
             }
             Act::Delete(_) => return Err(error::bad_return_values()),
             Act::Exists | Act::Select { .. } => (plain(Verb::Check, key?)?, condition),
         };
-        Ok(Wish {
-            condition,
-            shows_obstacle: self.shows_obstacle,
-            ..wish
-        })
+        Ok(Wish { condition, shows_obstacle: self.shows_obstacle, ..wish })
     }
 
     /// Carries out a statement about one item, outside of a transaction. Returns what it shows.
@@ -156,10 +123,7 @@ impl Asked {
         }
         let inserts = self.inserts();
         let write = context.prepare(self.wish(context)?, bill)?;
-        context
-            .write(&write, bill)
-            .await
-            .map_err(|error| of_insert(inserts, error))
+        context.write(&write, bill).await.map_err(|error| of_insert(inserts, error))
     }
 }
 
@@ -185,12 +149,7 @@ pub async fn statement(context: &Context<'_>, request: &Members<'_>) -> Result<R
     let mut bill = Bill::of(&mut bounds, request)?;
     let limit = bounds.number(request, "Limit", 1..=i64::MAX)?;
     let asked = Asked::of(request, bounds)?;
-    let Statement {
-        table,
-        index,
-        condition,
-        act: Act::Select { paths, order },
-    } = asked.statement
+    let Statement { table, index, condition, act: Act::Select { paths, order } } = asked.statement
     else {
         let shown = asked.run(context, &mut bill).await?;
         return Ok(bill.add_to(Reply::default().with_list("Items", shown)));
@@ -200,16 +159,9 @@ pub async fn statement(context: &Context<'_>, request: &Members<'_>) -> Result<R
         index,
         select: None,
         limit,
-        start: request
-            .text("NextToken")?
-            .as_deref()
-            .map(select::start)
-            .transpose()?,
+        start: request.text("NextToken")?.as_deref().map(select::start).transpose()?,
         filter: condition,
-        showing: Showing {
-            projection: paths,
-            is_strong: asked.is_strong,
-        },
+        showing: Showing { projection: paths, is_strong: asked.is_strong },
         bill,
     };
     select::select(context, listing, &order).await
@@ -220,10 +172,8 @@ pub async fn batch(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     let statements = bounds.list(request, "Statements", 1..=MAX_BATCH)?;
     let mut bill = Bill::of(&mut bounds, request)?;
     bounds.done()?;
-    let all: Vec<Result<Asked>> = statements
-        .iter()
-        .map(|it| Asked::of(it, Bounds::default()))
-        .collect();
+    let all: Vec<Result<Asked>> =
+        statements.iter().map(|it| Asked::of(it, Bounds::default())).collect();
     all_read(all.iter().flatten())?;
     let mut written = std::collections::BTreeSet::new();
     for asked in all.iter().flatten().filter(|asked| !asked.reads()) {
@@ -241,10 +191,7 @@ pub async fn batch(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     }
     let mut told = Vec::new();
     for asked in all {
-        let table = asked
-            .as_ref()
-            .ok()
-            .map(|asked| asked.statement.table.clone());
+        let table = asked.as_ref().ok().map(|asked| asked.statement.table.clone());
         let outcome = match asked {
             Ok(asked) => asked.run(context, &mut bill).await,
             Err(error) => Err(error),
@@ -252,14 +199,9 @@ pub async fn batch(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
         let reply = Reply::of("TableName", table);
         told.push(match outcome {
             Ok(shown) => reply.with_json("Item", shown),
-            Err(Error {
-                kind,
-                message,
-                more,
-            }) => reply.with_object(
-                "Error",
-                more.with("Code", kind.code()).with("Message", message),
-            ),
+            Err(Error { kind, message, more }) => {
+                reply.with_object("Error", more.with("Code", kind.code()).with("Message", message))
+            }
         });
     }
     Ok(bill.list_in(Reply::default().with_list("Responses", told.into_iter().map(Reply::json))))
@@ -275,22 +217,13 @@ pub async fn transaction(context: &Context<'_>, request: &Members<'_>) -> Result
     let reads = all_read(all.iter())?;
     let mut bill = bill.of_transaction(!reads);
     if reads {
-        let gets = all
-            .iter()
-            .map(|it| it.get(context, true))
-            .collect::<Result<Vec<_>>>()?;
+        let gets = all.iter().map(|it| it.get(context, true)).collect::<Result<Vec<_>>>()?;
         let found = read_all(context, &gets, &mut bill).await?;
-        let shown = all
-            .iter()
-            .zip(found)
-            .map(|(asked, found)| asked.shown(found));
+        let shown = all.iter().zip(found).map(|(asked, found)| asked.shown(found));
         return Ok(responses(shown.collect::<Result<_>>()?, &bill));
     }
     let inserts: Vec<bool> = all.iter().map(Asked::inserts).collect();
-    let wishes = all
-        .into_iter()
-        .map(|it| it.wish(context))
-        .collect::<Result<_>>()?;
+    let wishes = all.into_iter().map(|it| it.wish(context)).collect::<Result<_>>()?;
     let reason = |place: usize, error| of_insert(inserts[place], error);
     write_all(context, wishes, (token, &mut bill), reason).await?;
     Ok(responses(Vec::new(), &bill))

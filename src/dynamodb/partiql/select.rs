@@ -19,16 +19,12 @@ pub fn selected(paths: Option<&[Path]>, item: &Attributes) -> String {
         return json::write_item(item);
     };
     let name = |path: &Path| {
-        path.steps
-            .iter()
-            .fold(path.attribute.clone(), |name, step| match step {
-                Step::Member(member) => member.clone(),
-                Step::Element(place) => format!("{name}[{place}]"),
-            })
+        path.steps.iter().fold(path.attribute.clone(), |name, step| match step {
+            Step::Member(member) => member.clone(),
+            Step::Element(place) => format!("{name}[{place}]"),
+        })
     };
-    let found = paths
-        .iter()
-        .filter_map(|path| Some((name(path), path.get(item)?.clone())));
+    let found = paths.iter().filter_map(|path| Some((name(path), path.get(item)?.clone())));
     json::write_item(&found.collect())
 }
 
@@ -60,39 +56,19 @@ fn queries(condition: &Condition, keys: &Keys) -> Result<Option<Vec<Wanted>>> {
     let Some(values) = choices(condition, &keys.partition.name) else {
         return Ok(None);
     };
-    let parts = condition
-        .parts()
-        .into_iter()
-        .filter_map(|part| key_part(part).ok());
+    let parts = condition.parts().into_iter().filter_map(|part| key_part(part).ok());
     let mut of_sort_key =
         parts.filter(|(name, _)| keys.sort.as_ref().is_some_and(|it| it.name == *name));
     let of_sort_key = of_sort_key.next();
     let query = |value: Value| {
-        let (low, high) = (
-            std::ops::Bound::Included(value.clone()),
-            std::ops::Bound::Included(value.clone()),
-        );
-        let first = (
-            &*keys.partition.name,
-            Wanted {
-                low,
-                high,
-                ..Wanted::all(value)
-            },
-        );
-        wanted(
-            [first].into_iter().chain(of_sort_key.clone()).collect(),
-            keys,
-        )
+        let (low, high) =
+            (std::ops::Bound::Included(value.clone()), std::ops::Bound::Included(value.clone()));
+        let first = (&*keys.partition.name, Wanted { low, high, ..Wanted::all(value) });
+        wanted([first].into_iter().chain(of_sort_key.clone()).collect(), keys)
     };
-    let mut all = values
-        .into_iter()
-        .map(query)
-        .collect::<Result<Vec<Wanted>>>()?;
+    let mut all = values.into_iter().map(query).collect::<Result<Vec<Wanted>>>()?;
     all.sort_by(|one, other| {
-        one.partition
-            .order(&other.partition)
-            .expect("they have the key's type")
+        one.partition.order(&other.partition).expect("they have the key's type")
     });
     all.dedup_by(|one, other| one.partition == other.partition);
     Ok(Some(all))
@@ -100,10 +76,7 @@ fn queries(condition: &Condition, keys: &Keys) -> Result<Option<Vec<Wanted>>> {
 
 /// Reads what a `NextToken` says: the key after which the page begins.
 pub fn start(token: &str) -> Result<Attributes> {
-    let key = STANDARD
-        .decode(token)
-        .ok()
-        .and_then(|it| json::read_item(&it).ok());
+    let key = STANDARD.decode(token).ok().and_then(|it| json::read_item(&it).ok());
     key.ok_or_else(error::bad_next_token)
 }
 
@@ -115,35 +88,23 @@ pub async fn select(
 ) -> Result<Reply> {
     let source = listing.source(context).await?;
     let keys = source.keys();
-    let queries = listing
-        .filter
-        .as_ref()
-        .map(|it| queries(it, keys))
-        .transpose()?
-        .flatten();
+    let queries = listing.filter.as_ref().map(|it| queries(it, keys)).transpose()?.flatten();
     if !order.is_empty() && (queries.is_none() || order.iter().any(|(name, _)| !keys.has(name))) {
         return Err(error::bad_order());
     }
-    let is_down = |wanted: &String| {
-        order
-            .iter()
-            .any(|(name, is_down)| name == wanted && *is_down)
-    };
+    let is_down = |wanted: &String| order.iter().any(|(name, is_down)| name == wanted && *is_down);
     let mut all = Page::default();
     match queries {
         None => {
-            all = listing
-                .read(context, (&source, None), source.scan(context.node, None))
-                .await?
+            all = listing.read(context, (&source, None), source.scan(context.node, None)).await?
         }
         Some(mut queries) => {
             if is_down(&keys.partition.name) {
                 queries.reverse();
             }
             if let Some(start) = &listing.start {
-                let begun = queries
-                    .iter()
-                    .position(|it| Some(&it.partition) == keys.partition.of(start));
+                let begun =
+                    queries.iter().position(|it| Some(&it.partition) == keys.partition.of(start));
                 queries.drain(..begun.ok_or_else(error::bad_next_token)?);
             }
             for wanted in &queries {
@@ -153,9 +114,8 @@ pub async fn select(
                 }
                 let mut reading = source.query(context.node, wanted);
                 reading.reverse = keys.sort.as_ref().is_some_and(|key| is_down(&key.name));
-                let page = listing
-                    .read(context, (&source, Some(&wanted.partition)), reading)
-                    .await?;
+                let page =
+                    listing.read(context, (&source, Some(&wanted.partition)), reading).await?;
                 listing.limit = listing.limit.map(|limit| limit - page.items.len() as u64);
                 (all.bytes, all.is_cut) = (all.bytes + page.bytes, page.is_cut);
                 all.last = page.last.or(all.last);
@@ -166,13 +126,6 @@ pub async fn select(
     let paths = listing.showing.projection.as_deref();
     let items = listing.passing(&all).map(|item| selected(paths, item));
     let last = all.last.as_ref().filter(|_| all.is_cut);
-    let reply = Reply::of(
-        "NextToken",
-        last.map(|key| STANDARD.encode(json::write_item(key))),
-    );
-    Ok(listing.bill.add_to(
-        reply
-            .with_list("Items", items)
-            .with_item("LastEvaluatedKey", last),
-    ))
+    let reply = Reply::of("NextToken", last.map(|key| STANDARD.encode(json::write_item(key))));
+    Ok(listing.bill.add_to(reply.with_list("Items", items).with_item("LastEvaluatedKey", last)))
 }

@@ -75,29 +75,18 @@ impl Parser<'_> {
             }
             "UPDATE" => {
                 let (table, update) = (self.name()?, self.update()?);
-                (
-                    table,
-                    self.filter()?,
-                    Act::Update(update, self.returning()?),
-                )
+                (table, self.filter()?, Act::Update(update, self.returning()?))
             }
             _ => {
                 let table = self.expect("FROM").and_then(|()| self.name())?;
                 (table, self.filter()?, Act::Delete(self.returning()?))
             }
         };
-        Ok(Statement {
-            table,
-            index: None,
-            condition,
-            act,
-        })
+        Ok(Statement { table, index: None, condition, act })
     }
 
     fn select(&mut self) -> Result<Statement> {
-        let paths = (!self.eat("*"))
-            .then(|| self.several(",", Self::path))
-            .transpose()?;
+        let paths = (!self.eat("*")).then(|| self.several(",", Self::path)).transpose()?;
         let table = self.expect("FROM").and_then(|()| self.name())?;
         let index = self.eat(".").then(|| self.name()).transpose()?;
         let (condition, mut order) = (self.filter()?, Vec::new());
@@ -105,12 +94,7 @@ impl Parser<'_> {
             self.expect("BY")?;
             order = self.several(",", |it| Ok((it.name()?, !it.eat("ASC") && it.eat("DESC"))))?;
         }
-        Ok(Statement {
-            table,
-            index,
-            condition,
-            act: Act::Select { paths, order },
-        })
+        Ok(Statement { table, index, condition, act: Act::Select { paths, order } })
     }
 
     fn filter(&mut self) -> Result<Option<Condition>> {
@@ -138,11 +122,7 @@ impl Parser<'_> {
         let value = match self.peek().class {
             Class::Number => {
                 let number: kinfold_attributes::Number = self.take().text.parse()?;
-                Value::Number(if is_negative {
-                    number.negated()
-                } else {
-                    number
-                })
+                Value::Number(if is_negative { number.negated() } else { number })
             }
             _ if is_negative => return Err(self.unexpected()),
             Class::Text => Value::String(self.take().unquoted()),

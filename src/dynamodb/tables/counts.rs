@@ -42,10 +42,7 @@ impl Counts {
 
     /// The last count; zeros if there was none.
     pub fn known(&self, table: &Known) -> Counted {
-        self.lock()
-            .get(&table.id)
-            .map(|(counted, _)| counted.clone())
-            .unwrap_or_default()
+        self.lock().get(&table.id).map(|(counted, _)| counted.clone()).unwrap_or_default()
     }
 
     /// Counts a table anew if it is time, and waits a moment for that.
@@ -56,9 +53,7 @@ impl Counts {
             if all.len() > 2 * tables.len() {
                 all.retain(|id, _| tables.values().any(|table| table.id == *id));
             }
-            let (_, good_until) = all
-                .entry(table.id)
-                .or_insert((Counted::default(), Some(begun)));
+            let (_, good_until) = all.entry(table.id).or_insert((Counted::default(), Some(begun)));
             if good_until.take_if(|until| *until <= begun).is_none() {
                 return;
             }
@@ -67,11 +62,7 @@ impl Counts {
         let counting = tokio::spawn(async move {
             let counted = count(&node, &table).await;
             let took = begun.elapsed();
-            let good_for = if took > QUICK && counted.is_some() {
-                LONG
-            } else {
-                took * GOOD_FOR
-            };
+            let good_for = if took > QUICK && counted.is_some() { LONG } else { took * GOOD_FOR };
             if let Some((known, good_until)) = counts.lock().get_mut(&table.id) {
                 *known = counted.unwrap_or_else(|| known.clone());
                 *good_until = Some(Instant::now() + good_for);
@@ -95,10 +86,7 @@ async fn count(node: &Weak<Node>, table: &Known) -> Option<Counted> {
             add(&mut counted.table, item);
             for index in &table.shape().indexes {
                 if let Some(entry) = table.shape().entry(index, item) {
-                    add(
-                        counted.indexes.entry(index.name.clone()).or_default(),
-                        &entry,
-                    );
+                    add(counted.indexes.entry(index.name.clone()).or_default(), &entry);
                 }
             }
         }

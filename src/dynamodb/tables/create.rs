@@ -18,10 +18,8 @@ use crate::members::{Bounds, Members, table_of_arn};
 use crate::reply::Reply;
 
 /// The members with indexes, and whether those are local.
-const INDEXES: [(&str, bool); 2] = [
-    ("LocalSecondaryIndexes", true),
-    ("GlobalSecondaryIndexes", false),
-];
+const INDEXES: [(&str, bool); 2] =
+    [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)];
 
 fn schema(request: &Members<'_>, now_us: u64) -> Result<Schema> {
     let mut bounds = Bounds::default();
@@ -63,9 +61,7 @@ fn schema(request: &Members<'_>, now_us: u64) -> Result<Schema> {
         if sketches.is_empty() && request.has(member) {
             return Err(error::no_indexes(member));
         }
-        sketches
-            .into_iter()
-            .try_for_each(|it| it.add(&mut schema, &defined, is_local))?;
+        sketches.into_iter().try_for_each(|it| it.add(&mut schema, &defined, is_local))?;
     }
     if key_attributes(&schema.shape).len() < defined.len() {
         return Err(error::unused_definitions());
@@ -76,9 +72,7 @@ fn schema(request: &Members<'_>, now_us: u64) -> Result<Schema> {
 }
 
 pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
-    let name = request
-        .text("TableName")?
-        .ok_or_else(|| error::required("TableName"))?;
+    let name = request.text("TableName")?.ok_or_else(|| error::required("TableName"))?;
     let name = table_of_arn(&name).unwrap_or(&name);
     let mut bounds = Bounds::default();
     bounds.name("tableName", name);
@@ -86,12 +80,7 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     let schema = Arc::new(schema(request, context.node.shared_us())?);
     context.may(Action::Define, name)?;
     // Whether the name is free, or has the table that this request makes.
-    let is_free = || match context
-        .node
-        .tables()
-        .get(name)
-        .map(|it| it.definition.schema.as_ref())
-    {
+    let is_free = || match context.node.tables().get(name).map(|it| it.definition.schema.as_ref()) {
         Some(None) => Err(error::name_taken(name)),
         Some(Some(other)) if other.created_us != schema.created_us => {
             Err(error::table_exists(name))
@@ -106,9 +95,7 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     };
     let made = context.publish(change).await;
     is_free().and(made)?;
-    let table = context
-        .find(name)
-        .ok_or_else(|| error::no_table_called(name))?;
+    let table = context.find(name).ok_or_else(|| error::no_table_called(name))?;
     let description = description(context, &table, "CREATING", &|_| "CREATING");
     Ok(Reply::default().with_object("TableDescription", description))
 }

@@ -23,18 +23,12 @@ const WARM: &str = r#"{"Status":"ACTIVE","ReadUnitsPerSecond":12000,"WriteUnitsP
 pub(super) fn key_attributes(shape: &Shape) -> Vec<&Key> {
     let of_indexes = shape.indexes.iter().flat_map(|index| index.keys.iter());
     let mut seen = BTreeSet::new();
-    shape
-        .keys
-        .iter()
-        .chain(of_indexes)
-        .filter(|key| seen.insert(&key.name))
-        .collect()
+    shape.keys.iter().chain(of_indexes).filter(|key| seen.insert(&key.name)).collect()
 }
 
 pub fn key_schema(keys: &Keys) -> Value {
     let all = keys.iter().zip(["HASH", "RANGE"]);
-    all.map(|(key, role)| json!({"AttributeName": key.name, "KeyType": role}))
-        .collect()
+    all.map(|(key, role)| json!({"AttributeName": key.name, "KeyType": role})).collect()
 }
 
 fn provisioned(throughput: Option<Throughput>) -> Value {
@@ -66,10 +60,7 @@ fn of_index(index: &Index, arn: &str, status: &str, (items, bytes): (u64, u64)) 
 
 /// The `TableId`, which looks like a UUID.
 fn id(table: &Known) -> String {
-    let id = hash(&[
-        table.name.as_bytes(),
-        &table.schema.created_us.to_be_bytes(),
-    ]);
+    let id = hash(&[table.name.as_bytes(), &table.schema.created_us.to_be_bytes()]);
     let id =
         [0..4, 4..6, 6..8, 8..10, 10..16].map(|part| data_encoding::HEXLOWER.encode(&id[part]));
     id.join("-")
@@ -87,9 +78,7 @@ pub(super) fn description(
     let defined = key_attributes(&schema.shape).into_iter();
     let defined =
         defined.map(|key| json!({"AttributeName": key.name, "AttributeType": key.type_name}));
-    let mode = schema
-        .throughput
-        .map_or("PAY_PER_REQUEST", |_| "PROVISIONED");
+    let mode = schema.throughput.map_or("PAY_PER_REQUEST", |_| "PROVISIONED");
     let mut reply = Reply::of("TableName", &table.name)
         .with("TableStatus", status)
         .with("TableArn", &arn)
@@ -106,22 +95,9 @@ pub(super) fn description(
             "WarmThroughput",
             Some(WARM).filter(|_| !schema.shown.contains_key("WarmThroughput")),
         );
-    for (member, is_local) in [
-        ("LocalSecondaryIndexes", true),
-        ("GlobalSecondaryIndexes", false),
-    ] {
-        let indexes = schema
-            .shape
-            .indexes
-            .iter()
-            .filter(|index| index.is_local == is_local);
-        let count = |index: &Index| {
-            counted
-                .indexes
-                .get(&index.name)
-                .copied()
-                .unwrap_or_default()
-        };
+    for (member, is_local) in [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)] {
+        let indexes = schema.shape.indexes.iter().filter(|index| index.is_local == is_local);
+        let count = |index: &Index| counted.indexes.get(&index.name).copied().unwrap_or_default();
         let indexes =
             indexes.map(|index| of_index(index, &arn, index_status(&index.name), count(index)));
         let indexes: Vec<String> = indexes.collect();
@@ -136,20 +112,14 @@ pub(super) fn description(
 fn with_options(context: &Context<'_>, table: &Known, mut reply: Reply) -> Reply {
     let schema = &table.schema;
     if let Some(stream) = &schema.stream {
-        let wanted = stream
-            .is_on
-            .then(|| json!({"StreamEnabled": true, "StreamViewType": stream.view}));
+        let wanted =
+            stream.is_on.then(|| json!({"StreamEnabled": true, "StreamViewType": stream.view}));
         reply = reply
             .with("StreamSpecification", wanted)
-            .with(
-                "LatestStreamArn",
-                streams::arn(context, &table.name, stream),
-            )
+            .with("LatestStreamArn", streams::arn(context, &table.name, stream))
             .with("LatestStreamLabel", streams::label(stream));
     }
-    schema.shown.iter().fold(reply, |reply, (name, json)| {
-        reply.with_json(name, Some(json))
-    })
+    schema.shown.iter().fold(reply, |reply, (name, json)| reply.with_json(name, Some(json)))
 }
 
 pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
@@ -163,41 +133,23 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
             filling.insert(&*index.name);
         }
     }
-    context
-        .service
-        .counts
-        .renew(&context.service.node, &table)
-        .await;
-    let status = if table.definition.restoring.is_some() {
-        "CREATING"
-    } else {
-        "ACTIVE"
-    };
+    context.service.counts.renew(&context.service.node, &table).await;
+    let status = if table.definition.restoring.is_some() { "CREATING" } else { "ACTIVE" };
     let index_status = |name: &str| {
-        if filling.contains(name) {
-            "CREATING"
-        } else {
-            "ACTIVE"
-        }
+        if filling.contains(name) { "CREATING" } else { "ACTIVE" }
     };
     Ok(Reply::default().with_object("Table", description(context, &table, status, &index_status)))
 }
 
 pub async fn list(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let mut bounds = Bounds::default();
-    let limit = bounds
-        .number(request, "Limit", 1..=MAX_NAMES)?
-        .unwrap_or(MAX_NAMES as u64) as usize;
+    let limit =
+        bounds.number(request, "Limit", 1..=MAX_NAMES)?.unwrap_or(MAX_NAMES as u64) as usize;
     let start = request.text("ExclusiveStartTableName")?;
-    start
-        .iter()
-        .for_each(|name| bounds.name("exclusiveStartTableName", name));
+    start.iter().for_each(|name| bounds.name("exclusiveStartTableName", name));
     bounds.done()?;
     let tables = context.node.tables();
-    let names = tables
-        .values()
-        .filter(|it| it.definition.schema.is_some())
-        .map(|it| &*it.name);
+    let names = tables.values().filter(|it| it.definition.schema.is_some()).map(|it| &*it.name);
     let names =
         names.filter(|name| Some(*name) > start.as_deref() && context.call.caller.sees(name));
     let mut names: Vec<&str> = names.take(limit + 1).collect();
@@ -227,8 +179,5 @@ pub async fn limits(_: &Context<'_>, _: &Members<'_>) -> Result<Reply> {
 /// The address at which the client has reached this node.
 pub async fn endpoints(context: &Context<'_>, _: &Members<'_>) -> Result<Reply> {
     let address = header(context.call, "host").unwrap_or_default();
-    Ok(Reply::of(
-        "Endpoints",
-        [json!({"Address": address, "CachePeriodInMinutes": 1_440})],
-    ))
+    Ok(Reply::of("Endpoints", [json!({"Address": address, "CachePeriodInMinutes": 1_440})]))
 }

@@ -35,9 +35,7 @@ const AT_ONCE: usize = 256;
 pub async fn update(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let (name, mut bounds) = (request.table()?, Bounds::default());
     bounds.require(request, "TimeToLiveSpecification");
-    let wanted = request
-        .object("TimeToLiveSpecification")?
-        .unwrap_or_default();
+    let wanted = request.object("TimeToLiveSpecification")?.unwrap_or_default();
     let attribute = bounds.at("timeToLiveSpecification", |bounds| {
         bounds.require(&wanted, "Enabled");
         bounds.text(&wanted, "AttributeName", 1..=255)
@@ -56,20 +54,13 @@ pub async fn update(context: &Context<'_>, request: &Members<'_>) -> Result<Repl
         Ok(())
     };
     context.change(&name, change).await?;
-    Ok(Reply::of(
-        "TimeToLiveSpecification",
-        json!({"AttributeName": attribute, "Enabled": is_on}),
-    ))
+    Ok(Reply::of("TimeToLiveSpecification", json!({"AttributeName": attribute, "Enabled": is_on})))
 }
 
 pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let table = context.defined(&request.table()?, Action::Observe)?;
     let attribute = &table.shape().expires_by;
-    let status = if attribute.is_some() {
-        "ENABLED"
-    } else {
-        "DISABLED"
-    };
+    let status = if attribute.is_some() { "ENABLED" } else { "DISABLED" };
     let description = Reply::of("TimeToLiveStatus", status).with("AttributeName", attribute);
     Ok(Reply::default().with_object("TimeToLiveDescription", description))
 }
@@ -109,9 +100,7 @@ async fn retime(node: &Node, table: &Known, is_last: bool) -> Result<()> {
     // One note for each name, since a note outlives its table.
     let note = ItemKey::new(TableId::of("", 3), table.name.as_bytes(), None);
     let about_note = |ask| question(node.partition("", table.name.as_bytes()), note.clone(), ask);
-    let change = [table.id.0, table.schema.expiry_changed_us]
-        .map(u64::to_be_bytes)
-        .concat();
+    let change = [table.id.0, table.schema.expiry_changed_us].map(u64::to_be_bytes).concat();
     if found(node.strict(about_note(Ask::Get)).await)?.is_some_and(|note| note.value == change) {
         return Ok(());
     }
@@ -137,10 +126,7 @@ async fn retime(node: &Node, table: &Known, is_last: bool) -> Result<()> {
             .filter(|(item, ends_us)| !table.shape().has_its_end(item, *ends_us, now_us));
         let edits = wrong.map(|(item, _)| Ok(Place::of_item(node, table, item)?.ask(edit.clone())));
         let edits = edits.collect::<Result<_>>()?;
-        node.stricts(edits)
-            .await
-            .into_iter()
-            .try_for_each(written)?;
+        node.stricts(edits).await.into_iter().try_for_each(written)?;
         if !page.is_cut {
             break;
         }

@@ -36,11 +36,8 @@ pub fn each<'j, T>(
 ) -> Result<Vec<T>> {
     let all = request.objects(member)?.unwrap_or_default();
     let name = member[..1].to_ascii_lowercase() + &member[1..];
-    let one = |(one, nth)| {
-        bounds.at(format_args!("{name}.{nth}.member"), |bounds| {
-            read(bounds, one)
-        })
-    };
+    let one =
+        |(one, nth)| bounds.at(format_args!("{name}.{nth}.member"), |bounds| read(bounds, one));
     all.iter().zip(1..).map(one).collect()
 }
 
@@ -60,28 +57,16 @@ fn attributes(
 
 /// `AttributeDefinitions`.
 pub fn definitions(bounds: &mut Bounds, request: &Members<'_>) -> Result<Vec<Key>> {
-    let all = attributes(
-        bounds,
-        request,
-        ["AttributeDefinitions", "AttributeType"],
-        &["B", "N", "S"],
-    )?;
-    let key = |(name, type_name): (String, &str)| Key {
-        name,
-        type_name: type_name.to_owned(),
-    };
+    let all =
+        attributes(bounds, request, ["AttributeDefinitions", "AttributeType"], &["B", "N", "S"])?;
+    let key = |(name, type_name): (String, &str)| Key { name, type_name: type_name.to_owned() };
     Ok(all.into_iter().map(key).collect())
 }
 
 /// `KeySchema`.
 pub fn elements(bounds: &mut Bounds, request: &Members<'_>) -> Result<Elements> {
     bounds.require(request, "KeySchema");
-    let all = attributes(
-        bounds,
-        request,
-        ["KeySchema", "KeyType"],
-        &["HASH", "RANGE"],
-    )?;
+    let all = attributes(bounds, request, ["KeySchema", "KeyType"], &["HASH", "RANGE"])?;
     let show = |(name, role): &(String, &str)| {
         format!("KeySchemaElement(attributeName={name}, keyType={role})")
     };
@@ -95,13 +80,7 @@ pub fn elements(bounds: &mut Bounds, request: &Members<'_>) -> Result<Elements> 
 /// The keys that these elements name.
 pub fn keys(elements: &Elements, defined: &[Key]) -> Result<Keys> {
     let key = |name: &String| {
-        let names = || {
-            defined
-                .iter()
-                .map(|key| &*key.name)
-                .collect::<Vec<_>>()
-                .join(", ")
-        };
+        let names = || defined.iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ");
         let found = defined.iter().find(|key| key.name == *name).cloned();
         found.ok_or_else(|| error::key_undefined(name, names()))
     };
@@ -112,10 +91,7 @@ pub fn keys(elements: &Elements, defined: &[Key]) -> Result<Keys> {
         [(_, "HASH"), ..] => return Err(error::key_order("second", "RANGE")),
         _ => return Err(error::key_order("first", "HASH")),
     };
-    Ok(Keys {
-        partition: key(partition)?,
-        sort: sort.map(key).transpose()?,
-    })
+    Ok(Keys { partition: key(partition)?, sort: sort.map(key).transpose()? })
 }
 
 /// `ProvisionedThroughput`. Zeros, which descriptions of tables have that are paid by request, are none where
@@ -135,10 +111,8 @@ pub fn throughput(
             units.map(|units| units.unwrap_or_default() as i64)
         })
     };
-    let throughput = Throughput {
-        writes: units("WriteCapacityUnits")?,
-        reads: units("ReadCapacityUnits")?,
-    };
+    let throughput =
+        Throughput { writes: units("WriteCapacityUnits")?, reads: units("ReadCapacityUnits")? };
     Ok(Some(throughput).filter(|it| *it != Throughput::default()))
 }
 
@@ -163,11 +137,7 @@ impl Sketch {
                     .iter()
                     .for_each(|it| bounds.length("nonKeyAttributes", it, it.len(), 1..=255));
             }
-            bounds.word(
-                &projection,
-                "ProjectionType",
-                &["ALL", "INCLUDE", "KEYS_ONLY"],
-            )
+            bounds.word(&projection, "ProjectionType", &["ALL", "INCLUDE", "KEYS_ONLY"])
         })?;
         Ok(Sketch {
             name,
@@ -180,14 +150,7 @@ impl Sketch {
 
     /// Adds the index to a table.
     pub fn add(self, schema: &mut Schema, defined: &[Key], is_local: bool) -> Result<()> {
-        let (
-            Shape {
-                keys: of_table,
-                indexes,
-                ..
-            },
-            name,
-        ) = (&mut schema.shape, self.name);
+        let (Shape { keys: of_table, indexes, .. }, name) = (&mut schema.shape, self.name);
         if is_local && of_table.sort.is_none() {
             return Err(error::local_needs_sort_key());
         }
@@ -218,10 +181,7 @@ impl Sketch {
             throughput: schema.throughput.and(self.throughput),
         });
         let local = indexes.iter().filter(|index| index.is_local).count();
-        let shown = indexes
-            .iter()
-            .flat_map(|index| index.shows.iter().flatten())
-            .count();
+        let shown = indexes.iter().flat_map(|index| index.shows.iter().flatten()).count();
         let counts = [
             ("LocalSecondaryIndexes", local, MAX_LOCAL),
             ("GlobalSecondaryIndexes", indexes.len() - local, MAX_GLOBAL),
@@ -238,9 +198,8 @@ pub fn stream(bounds: &mut Bounds, request: &Members<'_>) -> Result<Option<Optio
         return Ok(None);
     };
     let views = ["OLD_IMAGE", "KEYS_ONLY", "NEW_AND_OLD_IMAGES", "NEW_IMAGE"];
-    let view = bounds.at("streamSpecification", |bounds| {
-        bounds.word(&given, "StreamViewType", &views)
-    })?;
+    let view =
+        bounds.at("streamSpecification", |bounds| bounds.word(&given, "StreamViewType", &views))?;
     match given.get("StreamEnabled")? {
         Some(true) if !given.has("StreamViewType") => Err(error::stream_lacks_view()),
         Some(true) => Ok(Some(view)),
@@ -250,29 +209,18 @@ pub fn stream(bounds: &mut Bounds, request: &Members<'_>) -> Result<Option<Optio
 
 /// A stream that begins now, in a table that has kept a history so far or not.
 pub fn new_stream(view: &str, now_us: u64, is_late: bool) -> Stream {
-    Stream {
-        view: view.to_owned(),
-        begun_us: now_us,
-        is_on: true,
-        is_late,
-    }
+    Stream { view: view.to_owned(), begun_us: now_us, is_on: true, is_late }
 }
 
 /// Notes the settings that change nothing here, so that tools like Terraform find again what they have said.
 /// Returns whether the request has any.
 pub fn note_shown(schema: &mut Schema, request: &Members<'_>) -> Result<bool> {
     let mut bounds = Bounds::default();
-    let class = bounds.word(
-        request,
-        "TableClass",
-        &["STANDARD", "STANDARD_INFREQUENT_ACCESS"],
-    )?;
+    let class = bounds.word(request, "TableClass", &["STANDARD", "STANDARD_INFREQUENT_ACCESS"])?;
     bounds.done()?;
     let encryption = match request.object("SSESpecification")? {
         Some(given) if given.get("Enabled")? == Some(true) => {
-            let key = given
-                .text("KMSMasterKeyId")?
-                .filter(|key| key.len() <= 2_048);
+            let key = given.text("KMSMasterKeyId")?.filter(|key| key.len() <= 2_048);
             let key = key.unwrap_or("arn:aws:kms:us-east-1:000000000000:alias/aws/dynamodb".into());
             Some(json!({"Status": "ENABLED", "SSEType": "KMS", "KMSMasterKeyArn": key}))
         }
@@ -280,39 +228,23 @@ pub fn note_shown(schema: &mut Schema, request: &Members<'_>) -> Result<bool> {
     };
     let mut units = Vec::new();
     for (member, names) in [
-        (
-            "OnDemandThroughput",
-            ["MaxReadRequestUnits", "MaxWriteRequestUnits"],
-        ),
-        (
-            "WarmThroughput",
-            ["ReadUnitsPerSecond", "WriteUnitsPerSecond"],
-        ),
+        ("OnDemandThroughput", ["MaxReadRequestUnits", "MaxWriteRequestUnits"]),
+        ("WarmThroughput", ["ReadUnitsPerSecond", "WriteUnitsPerSecond"]),
     ] {
         let Some(given) = request.object(member)? else {
             continue;
         };
         let mut shown = json!({"Status": "ACTIVE"});
         for name in names {
-            given
-                .get::<i64>(name)?
-                .into_iter()
-                .for_each(|units| shown[name] = json!(units));
+            given.get::<i64>(name)?.into_iter().for_each(|units| shown[name] = json!(units));
         }
         units.push((member, Some(shown)));
     }
     let class = class.map(|class| json!({ "TableClass": class }));
-    let all = [("TableClassSummary", class), ("SSEDescription", encryption)]
-        .into_iter()
-        .chain(units);
-    let given: Vec<_> = all
-        .filter_map(|(name, shown)| Some((name, shown?)))
-        .collect();
-    schema.shown.extend(
-        given
-            .iter()
-            .map(|(name, shown)| ((*name).to_owned(), shown.to_string())),
-    );
+    let all =
+        [("TableClassSummary", class), ("SSEDescription", encryption)].into_iter().chain(units);
+    let given: Vec<_> = all.filter_map(|(name, shown)| Some((name, shown?))).collect();
+    schema.shown.extend(given.iter().map(|(name, shown)| ((*name).to_owned(), shown.to_string())));
     schema.shown.retain(|_, json| json != "null");
     Ok(!given.is_empty())
 }

@@ -16,10 +16,7 @@ const MAX_TAGS: usize = 50;
 /// `Tags`, each with its key and its value.
 pub(super) fn read(bounds: &mut Bounds, request: &Members<'_>) -> Result<Vec<(String, String)>> {
     each(bounds, request, "Tags", |bounds, tag| {
-        Ok((
-            bounds.text(tag, "Key", 1..=128)?,
-            bounds.text(tag, "Value", 0..=256)?,
-        ))
+        Ok((bounds.text(tag, "Key", 1..=128)?, bounds.text(tag, "Value", 0..=256)?))
     })
 }
 
@@ -35,9 +32,7 @@ pub(super) fn put(schema: &mut Schema, tags: Vec<(String, String)>) -> Result<()
 fn resource(request: &Members<'_>, mut bounds: Bounds) -> Result<(String, String)> {
     let arn = bounds.text(request, "ResourceArn", 1..=1_283)?;
     bounds.done()?;
-    let name = table_of_arn(&arn)
-        .ok_or_else(|| error::bad_arn(&arn))?
-        .to_owned();
+    let name = table_of_arn(&arn).ok_or_else(|| error::bad_arn(&arn))?.to_owned();
     Ok((arn, name))
 }
 
@@ -66,10 +61,6 @@ pub async fn list(context: &Context<'_>, request: &Members<'_>) -> Result<Reply>
     let (arn, name) = resource(request, Bounds::default())?;
     context.may(Action::Observe, &name)?;
     let table = context.find(&name).ok_or_else(|| error::no_tags_of(arn))?;
-    let tags = table
-        .schema
-        .tags
-        .iter()
-        .map(|(key, value)| json!({"Key": key, "Value": value}));
+    let tags = table.schema.tags.iter().map(|(key, value)| json!({"Key": key, "Value": value}));
     Ok(Reply::of("Tags", tags.collect::<Vec<_>>()))
 }

@@ -23,21 +23,14 @@ enum IndexChange {
 impl IndexChange {
     fn of(bounds: &mut Bounds, change: &Members<'_>) -> Result<Self> {
         let name = |bounds: &mut Bounds, index| bounds.text(index, "IndexName", 3..=255);
-        match [
-            change.object("Create")?,
-            change.object("Update")?,
-            change.object("Delete")?,
-        ]
-        .each_ref()
+        match [change.object("Create")?, change.object("Update")?, change.object("Delete")?]
+            .each_ref()
         {
-            [Some(index), None, None] => bounds
-                .at("create", |it| Sketch::of(it, index))
-                .map(Self::Create),
+            [Some(index), None, None] => {
+                bounds.at("create", |it| Sketch::of(it, index)).map(Self::Create)
+            }
             [None, Some(index), None] => bounds.at("update", |bounds| {
-                Ok(Self::Update(
-                    name(bounds, index)?,
-                    parts::throughput(bounds, index, true)?,
-                ))
+                Ok(Self::Update(name(bounds, index)?, parts::throughput(bounds, index, true)?))
             }),
             [None, None, Some(index)] => {
                 bounds.at("delete", |it| name(it, index)).map(Self::Delete)
@@ -49,9 +42,7 @@ impl IndexChange {
     fn apply(self, schema: &mut Schema, defined: &[Key]) -> Result<()> {
         let indexes = &mut schema.shape.indexes;
         let place = |name: &str| {
-            let place = indexes
-                .iter()
-                .position(|it| it.name == name && !it.is_local);
+            let place = indexes.iter().position(|it| it.name == name && !it.is_local);
             place.ok_or_else(|| error::no_index_called(name))
         };
         match self {
@@ -61,9 +52,8 @@ impl IndexChange {
             Self::Create(sketch) => sketch.add(schema, defined, false)?,
             Self::Update(name, throughput) => {
                 let place = place(&name)?;
-                indexes[place].throughput = schema
-                    .throughput
-                    .and(throughput.or(indexes[place].throughput));
+                indexes[place].throughput =
+                    schema.throughput.and(throughput.or(indexes[place].throughput));
             }
             Self::Delete(name) => drop(indexes.remove(place(&name)?)),
         }
@@ -77,18 +67,11 @@ fn bill(
     is_on_demand: Option<bool>,
     throughput: Option<Throughput>,
 ) -> Result<()> {
-    match (
-        is_on_demand.unwrap_or(schema.throughput.is_none()),
-        throughput,
-    ) {
+    match (is_on_demand.unwrap_or(schema.throughput.is_none()), throughput) {
         (true, Some(_)) => return Err(error::needless_throughput()),
         (true, None) => {
             schema.throughput = None;
-            schema
-                .shape
-                .indexes
-                .iter_mut()
-                .for_each(|index| index.throughput = None);
+            schema.shape.indexes.iter_mut().for_each(|index| index.throughput = None);
         }
         (false, None) if schema.throughput.is_none() => return Err(error::no_throughput()),
         (false, _) => schema.throughput = throughput.or(schema.throughput),
@@ -102,11 +85,8 @@ fn stream(schema: &mut Schema, table: &Known, view: Option<&str>, now_us: u64) -
         (None, None) => return Err(error::stream_is("no")),
         (Some(stream), None) => stream.is_on = false,
         (None, Some(view)) => {
-            schema.stream = Some(parts::new_stream(
-                view,
-                now_us,
-                table.definition.history.is_some(),
-            ));
+            schema.stream =
+                Some(parts::new_stream(view, now_us, table.definition.history.is_some()));
         }
     }
     Ok(())
@@ -118,23 +98,14 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     let is_on_demand = parts::billing(&mut bounds, request)?;
     let throughput = parts::throughput(&mut bounds, request, is_on_demand == Some(true))?;
     let view = parts::stream(&mut bounds, request)?;
-    let changes = parts::each(
-        &mut bounds,
-        request,
-        "GlobalSecondaryIndexUpdates",
-        IndexChange::of,
-    )?;
+    let changes =
+        parts::each(&mut bounds, request, "GlobalSecondaryIndexUpdates", IndexChange::of)?;
     let is_protected: Option<bool> = request.get("DeletionProtectionEnabled")?;
     bounds.done()?;
     if request.has("ReplicaUpdates") {
         return Err(error::no_replicas());
     }
-    if changes
-        .iter()
-        .filter(|it| !matches!(it, IndexChange::Update(..)))
-        .count()
-        > 1
-    {
+    if changes.iter().filter(|it| !matches!(it, IndexChange::Update(..))).count() > 1 {
         return Err(error::one_index_a_call());
     }
     let change = |schema: &mut Schema, table: &Known| {
@@ -154,12 +125,8 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
             _ => {}
         }
         schema.is_protected = is_protected.unwrap_or(schema.is_protected);
-        view.map_or(Ok(()), |view| {
-            stream(schema, table, view, context.node.shared_us())
-        })?;
-        changes
-            .into_iter()
-            .try_for_each(|change| change.apply(schema, &defined))
+        view.map_or(Ok(()), |view| stream(schema, table, view, context.node.shared_us()))?;
+        changes.into_iter().try_for_each(|change| change.apply(schema, &defined))
     };
     let (before, after) = context.change(&name, change).await?;
     let has = |table: &Known, name: &str| table.shape().indexes.iter().any(|it| it.name == name);
@@ -169,12 +136,8 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
         _ => "ACTIVE",
     };
     let has_lost = after.shape().indexes.len() < before.shape().indexes.len();
-    let description = description(
-        context,
-        if has_lost { &before } else { &after },
-        "UPDATING",
-        &status,
-    );
+    let description =
+        description(context, if has_lost { &before } else { &after }, "UPDATING", &status);
     Ok(Reply::default().with_object("TableDescription", description))
 }
 

@@ -21,11 +21,8 @@ fn parse<T>(
     text: &str,
     read: impl Fn(&mut Expressions<'_, '_>) -> Result<T>,
 ) -> Result<T> {
-    let values: Value = naive::values()
-        .into_iter()
-        .zip(0..)
-        .map(|(it, nth)| (format!(":v{nth}"), it))
-        .collect();
+    let values: Value =
+        naive::values().into_iter().zip(0..).map(|(it, nth)| (format!(":v{nth}"), it)).collect();
     let names = json!({"#a": "a"});
     let request = json!({member: text, "ExpressionAttributeValues": values, "ExpressionAttributeNames": names});
     let request = request.to_string();
@@ -34,9 +31,7 @@ fn parse<T>(
 }
 
 fn condition(text: &str) -> Result<Condition> {
-    let parsed = parse("FilterExpression", text, |it| {
-        it.condition("FilterExpression", "")
-    });
+    let parsed = parse("FilterExpression", text, |it| it.condition("FilterExpression", ""));
     parsed.map(|condition| condition.expect("there is one"))
 }
 
@@ -55,10 +50,7 @@ fn soup() -> impl Strategy<Value = String> {
         DELETE size( contains( list_append( if_not_exists( attribute_exists( SELECT * FROM WHERE INSERT INTO VALUE \
         UPDATE { } : << >> ? ' '' 'x' \" \"t\" 1 1e 1.5e- é # IS MISSING ORDER BY RETURNING EXISTS( ;";
     let words: Vec<&str> = words.split_whitespace().collect();
-    let word = (
-        prop::sample::select(words),
-        prop::sample::select(&["", " ", " "][..]),
-    );
+    let word = (prop::sample::select(words), prop::sample::select(&["", " ", " "][..]));
     prop::collection::vec(word, 0..12)
         .prop_map(|all| all.into_iter().flat_map(<[&str; 2]>::from).collect())
 }
@@ -103,17 +95,11 @@ proptest! {
 fn no_text_takes_a_parser_too_deep() {
     for open in ["(", "NOT ", "size("] {
         let refused = condition(&open.repeat(4_096 / open.len())).expect_err(open);
-        assert!(
-            refused.message.contains("too many operators"),
-            "{refused:?}"
-        );
+        assert!(refused.message.contains("too many operators"), "{refused:?}");
     }
     assert!(
-        Statement::parse(
-            &format!("INSERT INTO t VALUE {}", "[".repeat(8_000)),
-            Vec::new()
-        )
-        .is_err()
+        Statement::parse(&format!("INSERT INTO t VALUE {}", "[".repeat(8_000)), Vec::new())
+            .is_err()
     );
     // As libraries write 290 conditions in a row.
     let chain = format!("{}a=b{}", "(".repeat(290), " OR a=b)".repeat(290));
@@ -123,24 +109,15 @@ fn no_text_takes_a_parser_too_deep() {
 #[test]
 fn the_gravest_flaw_is_told() {
     for (text, why) in [
-        (
-            "name = :x AND",
-            r#"Syntax error; token: "<EOF>", near: "AND""#,
-        ),
+        ("name = :x AND", r#"Syntax error; token: "<EOF>", near: "AND""#),
         ("a = :x AND name = :v0", "reserved keyword: name"),
         ("a = a AND b = :x", "not defined; attribute value: :x"),
         ("_a = :v0", r#"token: "_""#),
         ("((a = :v0))", "redundant parentheses"),
         ("a = #a", "must be distinct"),
         ("a BETWEEN :v3 AND :v2", "upper bound to be greater"),
-        (
-            "begins_with(a, :v2)",
-            "operator or function: begins_with, operand type: N",
-        ),
-        (
-            "Contains(a, :v0)",
-            "Invalid function name; function: Contains",
-        ),
+        ("begins_with(a, :v2)", "operator or function: begins_with, operand type: N"),
+        ("Contains(a, :v0)", "Invalid function name; function: Contains"),
         ("size(a)", "not allowed to be used this way"),
     ] {
         let refused = condition(text).expect_err(text).message;
@@ -156,16 +133,9 @@ fn places_in_a_list_are_those_of_the_old_list() {
     let list = |all: &[&str]| json!({"l": {"L": all.iter().map(|it| json!({"S": it})).collect::<Vec<_>>()}});
     for (text, left) in [
         ("REMOVE l[0], l[2]", &["y"][..]),
-        (
-            "SET l[9] = :v1, l[5] = :v0 REMOVE l[3]",
-            &["x", "y", "z", "a", "ab"],
-        ),
+        ("SET l[9] = :v1, l[5] = :v0 REMOVE l[3]", &["x", "y", "z", "a", "ab"]),
         ("REMOVE l[0] SET l[1] = l[2], l[2] = l[1]", &["z", "y"]),
     ] {
-        assert_eq!(
-            updated(text, &list(&["x", "y", "z"])),
-            Ok(item(&list(left))),
-            "{text}"
-        );
+        assert_eq!(updated(text, &list(&["x", "y", "z"])), Ok(item(&list(left))), "{text}");
     }
 }

@@ -51,15 +51,7 @@ pub fn test() -> impl Strategy<Value = Test> {
     };
     let plain = prop_oneof![
         is(
-            &[
-                "=",
-                "<>",
-                "contains",
-                "IN",
-                "attribute_exists",
-                "attribute_not_exists",
-                "size"
-            ],
+            &["=", "<>", "contains", "IN", "attribute_exists", "attribute_not_exists", "size"],
             0..9
         ),
         is(&["<", "<=", ">", ">="], 0..4),
@@ -80,13 +72,8 @@ fn number(value: &Value) -> Option<i64> {
 }
 
 fn order(one: &Value, other: &Value) -> Option<std::cmp::Ordering> {
-    let strings = one["S"]
-        .as_str()
-        .zip(other["S"].as_str())
-        .map(|(one, other)| one.cmp(other));
-    strings.or(number(one)
-        .zip(number(other))
-        .map(|(one, other)| one.cmp(&other)))
+    let strings = one["S"].as_str().zip(other["S"].as_str()).map(|(one, other)| one.cmp(other));
+    strings.or(number(one).zip(number(other)).map(|(one, other)| one.cmp(&other)))
 }
 
 impl Test {
@@ -95,10 +82,7 @@ impl Test {
         let (binds, text) = match self {
             Test::Both(one, word, other) => {
                 let binds = if *word == "AND" { 2 } else { 1 };
-                (
-                    binds,
-                    format!("{} {word} {}", one.text(binds), other.text(binds)),
-                )
+                (binds, format!("{} {word} {}", one.text(binds), other.text(binds)))
             }
             Test::Not(test) => (3, format!("NOT {}", test.text(3))),
             Test::Is(path, operator, value) => {
@@ -114,11 +98,7 @@ impl Test {
                 (4, text)
             }
         };
-        if binds < below {
-            format!("({text})")
-        } else {
-            text
-        }
+        if binds < below { format!("({text})") } else { text }
     }
 
     pub fn holds(&self, item: &Value) -> bool {
@@ -193,10 +173,7 @@ pub fn update_text(changes: &[Change]) -> String {
         };
         sections.entry(section).or_default().push(text);
     }
-    sections
-        .iter()
-        .map(|(section, all)| format!("{section} {} ", all.join(", ")))
-        .collect()
+    sections.iter().map(|(section, all)| format!("{section} {} ", all.join(", "))).collect()
 }
 
 /// The item after an update; none if that is refused.

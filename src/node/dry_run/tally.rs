@@ -86,10 +86,7 @@ impl Seen {
 /// A [`Seen`] that is cut to be shown.
 #[derive(Clone, Debug)]
 pub enum ShownResult {
-    Value {
-        value: Shown,
-        content_type: Arc<str>,
-    },
+    Value { value: Shown, content_type: Arc<str> },
     Deleted,
     Siblings,
     Unresolved,
@@ -99,13 +96,9 @@ pub enum ShownResult {
 impl From<&Seen> for ShownResult {
     fn from(seen: &Seen) -> Self {
         match seen {
-            Seen::Value {
-                value,
-                content_type,
-            } => ShownResult::Value {
-                value: Shown::of(value),
-                content_type: content_type.clone(),
-            },
+            Seen::Value { value, content_type } => {
+                ShownResult::Value { value: Shown::of(value), content_type: content_type.clone() }
+            }
             Seen::Deleted => ShownResult::Deleted,
             Seen::Siblings => ShownResult::Siblings,
             Seen::Unresolved => ShownResult::Unresolved,
@@ -186,11 +179,7 @@ impl Spread {
             return Spread::default();
         };
         let at = |percent: usize| figures[(last * percent).div_ceil(100)];
-        Spread {
-            p50: at(50),
-            p99: at(99),
-            max: figures[last],
-        }
+        Spread { p50: at(50), p99: at(99), max: figures[last] }
     }
 }
 
@@ -260,18 +249,12 @@ pub(super) struct Pair {
 fn seen(siblings: &[GuestSibling], reply: GuestReply) -> Seen {
     match reply {
         GuestReply::Done { value: None, .. } => Seen::Deleted,
-        GuestReply::Done {
-            view: Some(view), ..
-        } => Seen::Value {
-            value: view.body,
-            content_type: view.content_type,
-        },
-        GuestReply::Done {
-            value: Some(value), ..
-        } => Seen::Value {
-            content_type: folded_type(siblings, &value),
-            value,
-        },
+        GuestReply::Done { view: Some(view), .. } => {
+            Seen::Value { value: view.body, content_type: view.content_type }
+        }
+        GuestReply::Done { value: Some(value), .. } => {
+            Seen::Value { content_type: folded_type(siblings, &value), value }
+        }
         GuestReply::Unresolved => Seen::Unresolved,
         GuestReply::Failed(reason)
         | GuestReply::Refused(reason)
@@ -296,10 +279,9 @@ impl Pair {
         });
         ran.unwrap_or_else(|| {
             let seen = match response {
-                Response::Value(told) => Seen::Value {
-                    value: told.value,
-                    content_type: told.content_type,
-                },
+                Response::Value(told) => {
+                    Seen::Value { value: told.value, content_type: told.content_type }
+                }
                 Response::Absent { .. } => Seen::Deleted,
                 _ => Seen::Siblings,
             };
@@ -457,11 +439,8 @@ impl Tally {
 
     fn count_failure(&mut self, reason: &str, fuel: u64) {
         let is_known = self.failures.contains_key(reason);
-        let reason = if is_known || self.failures.len() < MAX_REASONS {
-            reason
-        } else {
-            "other reasons"
-        };
+        let reason =
+            if is_known || self.failures.len() < MAX_REASONS { reason } else { "other reasons" };
         let failures = self.failures.entry(reason.to_owned()).or_default();
         failures.count += 1;
         failures.fuel_max = failures.fuel_max.max(fuel);
@@ -488,10 +467,7 @@ mod tests {
     use super::*;
 
     fn value(bytes: &'static [u8]) -> Seen {
-        Seen::Value {
-            value: Bytes::from_static(bytes),
-            content_type: "text/plain".into(),
-        }
+        Seen::Value { value: Bytes::from_static(bytes), content_type: "text/plain".into() }
     }
 
     #[test]
@@ -515,10 +491,7 @@ mod tests {
         }
         assert_eq!((tally.same, tally.different), (3, 4));
         assert_eq!(tally.newly_folded, 2);
-        assert_eq!(
-            (tally.failed, tally.unreadable, tally.unresolved),
-            (1, 1, 1)
-        );
+        assert_eq!((tally.failed, tally.unreadable, tally.unresolved), (1, 1, 1));
         let failures = tally.failures["ran out of fuel (limit 5)"];
         assert_eq!((failures.count, failures.fuel_max), (2, 7));
     }

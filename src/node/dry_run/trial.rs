@@ -99,10 +99,7 @@ impl Node {
     /// present, or would get something else. `name` is what an operator repeats to make the change
     /// all the same.
     pub async fn try_change(&self, change: &CatalogChange, name: &str) -> Result<(), AdminError> {
-        let stamp = Stamp {
-            at_us: self.ports.clock.now().wall_us,
-            by: self.name.clone(),
-        };
+        let stamp = Stamp { at_us: self.ports.clock.now().wall_us, by: self.name.clone() };
         let changes = Change::of(&self.catalog(), change, &stamp);
         for change in changes.iter().filter(|change| change.is_of_other_kind()) {
             if self.may_hold_items(change.present.id).await {
@@ -172,10 +169,7 @@ impl Node {
         let mut stretches: Vec<Stretch> = (0..partitions)
             .step_by(width as usize)
             .map(|first| Stretch {
-                place: Place {
-                    partition: Partition(first),
-                    after: None,
-                },
+                place: Place { partition: Partition(first), after: None },
                 last: Partition((first + width - 1).min(partitions - 1)),
             })
             .collect();
@@ -187,9 +181,8 @@ impl Node {
                 if now_ms >= deadline_ms || sample.is_full() {
                     return sample;
                 }
-                let next = self
-                    .sample_stretch(table, stretch, deadline_ms - now_ms, &mut sample)
-                    .await;
+                let next =
+                    self.sample_stretch(table, stretch, deadline_ms - now_ms, &mut sample).await;
                 left.extend(next);
             }
             stretches = left;
@@ -223,10 +216,7 @@ impl Node {
             Err(Refusal::NoSuchTable) => None,
             Err(error) => {
                 tracing::debug!(partition = partition.0, %error, "no page for a trial");
-                Some(Place {
-                    partition: Partition(partition.0 + 1),
-                    after: None,
-                })
+                Some(Place { partition: Partition(partition.0 + 1), after: None })
             }
         };
         let place = next.filter(|place| place.partition <= last)?;
@@ -336,10 +326,7 @@ fn tell(report: &Report) -> String {
     let reason = reason.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
     let parts = [
         (*lost, format!("{lost} could not be read any more{reason}")),
-        (
-            changed,
-            format!("{changed} would be read as something else"),
-        ),
+        (changed, format!("{changed} would be read as something else")),
     ];
     let parts = parts.into_iter().filter(|(count, _)| *count > 0);
     let parts: Vec<String> = parts.map(|(_, text)| text).collect();

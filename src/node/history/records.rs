@@ -29,11 +29,7 @@ const LOOKS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(100);
 
 fn reading(shelf: Shelf, begin: Begin) -> Ask {
-    let following = Following {
-        begin,
-        limit: LISTED as u32,
-        max_bytes: GROUP_BYTES,
-    };
+    let following = Following { begin, limit: LISTED as u32, max_bytes: GROUP_BYTES };
     Ask::History(shelf, following)
 }
 
@@ -73,19 +69,12 @@ impl Node {
     /// The place of each group up to which its history has all that was done before this call.
     pub async fn settled(&self, table: &Table, shelf: Shelf) -> Result<Vec<Version>, Refusal> {
         let groups = self.all_groups();
-        let mut open = groups
-            .iter()
-            .map(|it| (*it, KeyRange::of_table(HOMES)))
-            .collect();
+        let mut open = groups.iter().map(|it| (*it, KeyRange::of_table(HOMES))).collect();
         for _ in 0..LOOKS {
             open = self.unsettled(open).await?;
             if open.is_empty() {
-                let asks = groups
-                    .iter()
-                    .map(|it| about(table.id, *it, reading(shelf, Begin::Now)));
-                return self
-                    .ask_all(asks, |told| Some(followed(told)?.reached))
-                    .await;
+                let asks = groups.iter().map(|it| about(table.id, *it, reading(shelf, Begin::Now)));
+                return self.ask_all(asks, |told| Some(followed(told)?.reached)).await;
             }
             tokio::time::sleep(PAUSE).await;
         }
@@ -101,9 +90,7 @@ impl Node {
         places: &[Option<Version>],
     ) -> Result<Vec<(Partition, Followed)>, Refusal> {
         let wanted = self.all_groups().into_iter().zip(places);
-        let wanted: Vec<_> = wanted
-            .filter_map(|(group, place)| Some((group, (*place)?)))
-            .collect();
+        let wanted: Vec<_> = wanted.filter_map(|(group, place)| Some((group, (*place)?))).collect();
         let (mut all, mut bytes) = (Vec::new(), 0);
         for turn in wanted.chunks(GROUPS) {
             let asks = turn.iter().map(|(group, place)| {

@@ -125,10 +125,7 @@ impl Node {
             }
             let mut written = self.ask_all(mends.into_iter(), version).await?.into_iter();
             for ((group, range, last), listed) in turn.into_iter().zip(&lists) {
-                let last = written
-                    .by_ref()
-                    .take(listed.items.len())
-                    .fold(last, Version::max);
+                let last = written.by_ref().take(listed.items.len()).fold(last, Version::max);
                 match rest(range, listed) {
                     Some(range) => left.push_front((group, range, last)),
                     None => filled.push((group, last)),
@@ -172,11 +169,7 @@ impl Node {
         table: &Table,
         derivation: &Derivation,
     ) -> Result<(), Refusal> {
-        if !table
-            .births
-            .as_ref()
-            .is_some_and(|births| births.has_changed)
-        {
+        if !table.births.as_ref().is_some_and(|births| births.has_changed) {
             return Ok(());
         }
         let (unused, revision) = (derivation.unused(), derivation.revision);
@@ -186,11 +179,7 @@ impl Node {
             self.is_unchanged(table)?;
             let turn: Vec<_> = left.drain(..GROUPS.min(left.len())).collect();
             let list = |(group, range): &(Partition, KeyRange)| {
-                about(
-                    table.id,
-                    *group,
-                    upkeep(range.clone(), REMOVED, Part::Heads),
-                )
+                about(table.id, *group, upkeep(range.clone(), REMOVED, Part::Heads))
             };
             let lists = self.lists(turn.iter().map(list).collect()).await?;
             let mut removals = Vec::new();
@@ -198,11 +187,7 @@ impl Node {
                 left.extend(rest(range, &listed).map(|range| (group, range)));
                 let keys: Vec<_> = listed.items.into_iter().map(|(key, _)| key).collect();
                 if !keys.is_empty() {
-                    removals.push(about(
-                        table.id,
-                        group,
-                        chore(Chore::Remove { keys, revision }),
-                    ));
+                    removals.push(about(table.id, group, chore(Chore::Remove { keys, revision })));
                 }
             }
             self.ask_all(removals.into_iter(), Some).await?;
@@ -214,10 +199,7 @@ impl Node {
 /// The version of a write that is done.
 fn version(told: Told) -> Option<Version> {
     match told {
-        Told::Written {
-            verdict: Verdict::Done { version },
-            ..
-        } => Some(version),
+        Told::Written { verdict: Verdict::Done { version }, .. } => Some(version),
         _ => None,
     }
 }

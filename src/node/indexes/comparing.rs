@@ -94,11 +94,8 @@ impl Node {
             while let Some(range) = left {
                 self.is_unchanged(table)?;
                 let begun = Instant::now();
-                let list = about(
-                    table.id,
-                    group,
-                    upkeep(range.clone(), at_once(table), Part::Values),
-                );
+                let list =
+                    about(table.id, group, upkeep(range.clone(), at_once(table), Part::Values));
                 let listed = self.lists(vec![list]).await?.remove(0);
                 left = rest(range, &listed);
                 let mends = match are_items {
@@ -147,9 +144,7 @@ impl Node {
         let found = self.gets(gets).await?.into_iter().zip(wanted);
         let wrong =
             found.filter(|(row, (_, value))| row.as_ref().is_none_or(|row| row.value != *value));
-        Ok(wrong
-            .map(|(_, (key, _))| self.mend(table, index, key, None))
-            .collect())
+        Ok(wrong.map(|(_, (key, _))| self.mend(table, index, key, None)).collect())
     }
 
     /// What removes those of these entries whose items are gone or have other fields.
@@ -162,9 +157,7 @@ impl Node {
         let read =
             |(row, entry): &(ItemKey, Item)| Some((row.clone(), Entry::read(&entry.value)?.key));
         let entries: Vec<(ItemKey, ItemKey)> = rows.iter().filter_map(read).collect();
-        let gets = entries
-            .iter()
-            .map(|(_, key)| self.about_item(table, key, Ask::Get));
+        let gets = entries.iter().map(|(_, key)| self.about_item(table, key, Ask::Get));
         let items = self.gets(gets.collect()).await?;
         let mut mends = Vec::new();
         for ((row, key), item) in entries.into_iter().zip(items) {

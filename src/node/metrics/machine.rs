@@ -15,11 +15,11 @@ pub fn of_machine(counters: &Counters) -> Vec<Family> {
         let labels = labels.map(|(label, which)| (label, which.to_owned()));
         let sample = (labels.collect(), measure.value);
         match families.last_mut() {
-            Some(Family {
-                name,
-                samples: Samples::Counter(samples),
-                ..
-            }) if *name == measure.name => samples.push(sample),
+            Some(Family { name, samples: Samples::Counter(samples), .. })
+                if *name == measure.name =>
+            {
+                samples.push(sample)
+            }
             _ => families.push(Family {
                 name: measure.name,
                 help: measure.help,

@@ -77,16 +77,8 @@ impl Requests {
         let counted = Labelled::default();
         registry.register("requests", "HTTP requests answered", counted.clone());
         let seconds = Labelled::<KindLabels, Histogram>::new_with_constructor(super::latency);
-        registry.register(
-            "request_seconds",
-            "How long HTTP requests took",
-            seconds.clone(),
-        );
-        Requests {
-            counted,
-            seconds,
-            usual: Default::default(),
-        }
+        registry.register("request_seconds", "How long HTTP requests took", seconds.clone());
+        Requests { counted, seconds, usual: Default::default() }
     }
 
     /// Counts a request that was answered.
@@ -101,9 +93,7 @@ impl Requests {
                 return;
             }
         };
-        usual
-            .get_or_init(|| self.counted.get_or_create_owned(&labels))
-            .inc();
+        usual.get_or_init(|| self.counted.get_or_create_owned(&labels)).inc();
     }
 
     /// Notes how long a request took.

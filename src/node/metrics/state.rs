@@ -15,20 +15,12 @@ pub struct NodeState {
 }
 
 fn labelled(name: &'static str, help: &'static str, samples: Vec<(Labels, f64)>) -> Family {
-    Family {
-        name,
-        help,
-        samples: Samples::Gauge(samples),
-    }
+    Family { name, help, samples: Samples::Gauge(samples) }
 }
 
 /// The node's view of the cluster, as families.
 pub fn of_node(state: &NodeState) -> Vec<Family> {
-    let NodeState {
-        cluster,
-        is_ready,
-        started_s,
-    } = state;
+    let NodeState { cluster, is_ready, started_s } = state;
     let info = vec![
         ("node", cluster.node.to_string()),
         ("release", env!("CARGO_PKG_VERSION").to_owned()),
@@ -83,11 +75,7 @@ pub fn of_process() -> Vec<Family> {
     let mut add = |name, help, value: Option<u64>| {
         families.extend(value.map(|value| gauge(name, help, value)));
     };
-    add(
-        "process_resident_memory_bytes",
-        "How much memory the process has",
-        resident_bytes(),
-    );
+    add("process_resident_memory_bytes", "How much memory the process has", resident_bytes());
     let files = std::fs::read_dir("/proc/self/fd").ok();
     add(
         "process_open_fds",
@@ -100,9 +88,7 @@ pub fn of_process() -> Vec<Family> {
 
 fn resident_bytes() -> Option<u64> {
     let status = std::fs::read_to_string("/proc/self/status").ok()?;
-    let line = status
-        .lines()
-        .find_map(|line| line.strip_prefix("VmRSS:"))?;
+    let line = status.lines().find_map(|line| line.strip_prefix("VmRSS:"))?;
     let kilobytes: u64 = line.split_whitespace().next()?.parse().ok()?;
     Some(kilobytes * 1024)
 }
@@ -110,9 +96,7 @@ fn resident_bytes() -> Option<u64> {
 /// How many files the process may open; none where the system does not say, or sets no limit.
 pub fn max_files() -> Option<u64> {
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
-    let line = limits
-        .lines()
-        .find_map(|line| line.strip_prefix("Max open files"))?;
+    let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;
     line.split_whitespace().next()?.parse().ok()
 }
 
@@ -125,9 +109,7 @@ mod tests {
         let families = of_process();
         assert_eq!(families.len(), 3, "{families:?}");
         for family in families {
-            let Samples::Gauge(samples) = &family.samples else {
-                panic!("{family:?}")
-            };
+            let Samples::Gauge(samples) = &family.samples else { panic!("{family:?}") };
             assert!(samples[0].1 > 2.0, "{family:?}");
         }
     }

@@ -57,10 +57,7 @@ pub(super) struct ByTable {
 impl ByTable {
     /// Begins with no tables.
     pub fn new() -> Self {
-        ByTable {
-            tables: RwLock::default(),
-            since: Stopwatch::start(),
-        }
+        ByTable { tables: RwLock::default(), since: Stopwatch::start() }
     }
 
     fn now_ms(&self) -> u64 {
@@ -103,25 +100,18 @@ impl ByTable {
         tables.retain(|id, _| there.iter().any(|table| table.id == *id));
         let samples = tables.values().flat_map(|counts| {
             let sample = |action: &str, count: &AtomicU64| {
-                let labels = vec![
-                    ("table", counts.name.to_string()),
-                    ("action", action.to_owned()),
-                ];
+                let labels =
+                    vec![("table", counts.name.to_string()), ("action", action.to_owned())];
                 (labels, count.load(Ordering::Relaxed))
             };
-            [
-                sample("read", &counts.reads),
-                sample("write", &counts.writes),
-            ]
+            [sample("read", &counts.reads), sample("write", &counts.writes)]
         });
         let used = Family {
             name: "kinfold_table_items",
             help: "Items that clients read and wrote, by table",
             samples: Samples::Counter(samples.collect()),
         };
-        let kept = there
-            .iter()
-            .filter(|table| table.definition.changes.is_some());
+        let kept = there.iter().filter(|table| table.definition.changes.is_some());
         let behind = kept.filter_map(|table| {
             let counts = tables.get(&table.id)?;
             let labels = vec![("table", counts.name.to_string())];

@@ -38,10 +38,8 @@ impl Leasing {
         };
         if let Some(lease) = next {
             self.lease = next;
-            let request = StoreRequest::PutMeta {
-                name: LEASE_RECORD,
-                bytes: lease.to_bytes().into(),
-            };
+            let request =
+                StoreRequest::PutMeta { name: LEASE_RECORD, bytes: lease.to_bytes().into() };
             io.store(Job::Lease, request);
         }
     }

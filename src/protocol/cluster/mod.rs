@@ -91,8 +91,7 @@ impl Cluster {
 
     /// Returns false if the layout is known and has no such partition. Ring lookups panic for those.
     pub fn has_partition(&self, partition: Partition) -> bool {
-        self.ring()
-            .is_none_or(|ring| partition.0 < ring.layout().partitions())
+        self.ring().is_none_or(|ring| partition.0 < ring.layout().partitions())
     }
 
     /// The ring that reads use.
@@ -152,8 +151,8 @@ impl Cluster {
     /// How many actors the contexts of this item keep. A table that this node does not know yet is
     /// taken to have the default.
     pub fn max_actors(&self, key: &ItemKey) -> usize {
-        self.table(key.table())
-            .map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors) as usize
+        self.table(key.table()).map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors)
+            as usize
     }
 
     /// The classes that tables have.
@@ -204,9 +203,7 @@ impl Cluster {
 
     /// Whether this node can serve clients, or why not.
     pub fn readiness(&self, now_ms: u64) -> Result<(), String> {
-        self.membership
-            .is_ready(now_ms)
-            .map_err(|why| why.to_string())?;
+        self.membership.is_ready(now_ms).map_err(|why| why.to_string())?;
         match self.writing.is_empty() {
             true => Err("no layout is known yet".to_owned()),
             false => Ok(()),
@@ -232,18 +229,14 @@ impl Cluster {
         self.writing = self.membership.writing().map(ring_of).collect();
         let reading = self.membership.reading().map(Layout::version);
         let mut rings = self.writing.iter();
-        self.reading = rings
-            .find(|ring| Some(ring.layout().version()) == reading)
-            .cloned();
+        self.reading = rings.find(|ring| Some(ring.layout().version()) == reading).cloned();
     }
 
     /// Takes over the membership's tables.
     pub fn on_catalog_changed(&mut self) -> Reclassed {
         let tables = self.membership.catalog().resolve();
-        let by_id: BTreeMap<TableId, Arc<Table>> = tables
-            .values()
-            .map(|table| (table.id, table.clone()))
-            .collect();
+        let by_id: BTreeMap<TableId, Arc<Table>> =
+            tables.values().map(|table| (table.id, table.clone())).collect();
         let keeps_class = |(id, before): (&TableId, &Arc<Table>)| {
             by_id.get(id).is_some_and(|now| class(now) == class(before))
         };

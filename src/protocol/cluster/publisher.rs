@@ -63,11 +63,7 @@ pub enum PublishRefused {
             ", and nothing was changed; try again when more nodes are reachable"
         }
     )]
-    Unmet {
-        needed: u32,
-        got: u32,
-        may_be_taken: bool,
-    },
+    Unmet { needed: u32, got: u32, may_be_taken: bool },
     #[error("this node has more changes in hand than it can take; try again after a moment")]
     Overloaded,
     #[error("this node is not ready: {0}")]
@@ -240,14 +236,8 @@ impl Publisher {
         };
         let id = publication.id;
         let message = match &publication.round {
-            Round::Offering { digests } => Message::Offer {
-                id,
-                digests: digests.clone(),
-            },
-            Round::Adopting { excerpt, .. } => Message::Adopt {
-                id,
-                catalog: excerpt.clone(),
-            },
+            Round::Offering { digests } => Message::Offer { id, digests: digests.clone() },
+            Round::Adopting { excerpt, .. } => Message::Adopt { id, catalog: excerpt.clone() },
         };
         let me = office.desk.me;
         let members = office.cluster.membership.members();
@@ -293,11 +283,7 @@ impl Publisher {
         }
         match &publication.round {
             Round::Offering { .. } => self.make_change(office, request),
-            Round::Adopting {
-                applied,
-                patient_until_ms,
-                ..
-            } => {
+            Round::Adopting { applied, patient_until_ms, .. } => {
                 let is_patient = office.now_ms() < *patient_until_ms;
                 if is_patient && unconfirmed(office, publication).any(|(_, is_up)| is_up) {
                     return;
@@ -321,10 +307,7 @@ impl Publisher {
         };
         let change = &publication.change;
         let membership = &mut office.cluster.membership;
-        let stamp = Stamp {
-            at_us: office.desk.now.wall_us,
-            by: membership.me().name.clone(),
-        };
+        let stamp = Stamp { at_us: office.desk.now.wall_us, by: membership.me().name.clone() };
         let needed = membership.all_know(change);
         match needed.and_then(|()| membership.catalog().needs(change)) {
             Err(refused) => return office.published(request, Err(refused.into())),
@@ -459,11 +442,7 @@ impl Publisher {
                     continue;
                 };
                 let (got, needed) = self.support(office, &publication);
-                let unmet = PublishRefused::Unmet {
-                    needed,
-                    got,
-                    may_be_taken: adopting,
-                };
+                let unmet = PublishRefused::Unmet { needed, got, may_be_taken: adopting };
                 office.published(request, Err(unmet));
             } else if now_ms >= publication.repeat_ms {
                 publication.repeat_ms = now_ms + REPEAT_MS;

@@ -18,10 +18,8 @@ impl Cluster {
 impl Io<'_> {
     /// Has the store keep the membership record, which is as of this revision.
     pub fn persist(&mut self, revision: u64) {
-        let request = StoreRequest::PutMeta {
-            name: MEMBERSHIP_RECORD,
-            bytes: self.cluster.record().into(),
-        };
+        let request =
+            StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes: self.cluster.record().into() };
         self.store(Job::Persist { revision }, request);
     }
 }

@@ -31,13 +31,11 @@ impl Cluster {
             return false;
         };
         let holds = |other: &NodeId| *other != node && self.membership.holds_its_share(*other);
-        (0..ring.layout().partitions())
-            .map(Partition)
-            .all(|partition| {
-                self.classes.iter().all(|&class| {
-                    let owners = owners(ring, partition, class);
-                    !owners.contains(&node) || owners.iter().any(holds)
-                })
+        (0..ring.layout().partitions()).map(Partition).all(|partition| {
+            self.classes.iter().all(|&class| {
+                let owners = owners(ring, partition, class);
+                !owners.contains(&node) || owners.iter().any(holds)
             })
+        })
     }
 }

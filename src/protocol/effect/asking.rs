@@ -11,12 +11,7 @@ impl StoreRequest {
     /// row is read, if there is one.
     pub fn read(partition: Partition, key: ItemKey, once: Option<Once>, brief: bool) -> Self {
         match once {
-            Some(once) => StoreRequest::Recall {
-                partition,
-                key,
-                once,
-                brief,
-            },
+            Some(once) => StoreRequest::Recall { partition, key, once, brief },
             None if brief => StoreRequest::ReadState { partition, key },
             None => StoreRequest::Read { partition, key },
         }
@@ -30,11 +25,6 @@ impl StoreRequest {
         max_actors: usize,
         hints: Vec<NodeId>,
     ) -> Self {
-        StoreRequest::Update {
-            partition,
-            key,
-            mutation: Mutation::Sync { set, max_actors },
-            hints,
-        }
+        StoreRequest::Update { partition, key, mutation: Mutation::Sync { set, max_actors }, hints }
     }
 }

@@ -70,10 +70,7 @@ pub struct GuestCost {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GuestReply {
     /// The folded or changed value (none: deleted), and its view if asked for.
-    Done {
-        value: Option<Bytes>,
-        view: Option<View>,
-    },
+    Done { value: Option<Bytes>, view: Option<View> },
     /// The module says that it cannot decide.
     Unresolved,
     /// The module refuses the operation, with this reason. `is_wrong`: it says that it would,

@@ -106,15 +106,9 @@ pub struct Session {
 impl Session {
     /// A session with a peer whose tree differs and counts `theirs` items.
     pub fn new(about: Difference, trees: &Trees, theirs: u64, now_ms: u64) -> Self {
-        let mine = trees
-            .root(about.partition, about.class)
-            .map_or(0, |(_, items)| items);
+        let mine = trees.root(about.partition, about.class).map_or(0, |(_, items)| items);
         let pull = theirs > PULL_ITEMS && mine < theirs / PULL_SHARE;
-        let next = if pull {
-            Next::Pull { after: None }
-        } else {
-            Next::Descend
-        };
+        let next = if pull { Next::Pull { after: None } } else { Next::Descend };
         Session {
             about,
             width: trees.width(),
@@ -218,9 +212,7 @@ impl Session {
         let count = self.batch.min(self.buckets.len());
         if count == 0 {
             self.stage = Stage::Over;
-            return Action::End {
-                complete: !self.truncated,
-            };
+            return Action::End { complete: !self.truncated };
         }
         let buckets: Vec<u32> = self.buckets.drain(..count).collect();
         let request = StoreRequest::Leaves {
@@ -251,14 +243,10 @@ impl Session {
             // The session does not compare what lies beyond, and ends incomplete.
             self.truncated = true;
         }
-        let leaves: Vec<(ItemKey, StateHash)> = leaves
-            .into_iter()
-            .filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash)))
-            .collect();
+        let leaves: Vec<(ItemKey, StateHash)> =
+            leaves.into_iter().filter_map(|leaf| leaf.hash.map(|hash| (leaf.key, hash))).collect();
         self.due_ms = now_ms + ANSWER_TIMEOUT_MS;
-        self.stage = Stage::Comparing {
-            leaves: leaves.clone(),
-        };
+        self.stage = Stage::Comparing { leaves: leaves.clone() };
         Some(Action::Ask(Ask::Compare {
             partition: self.about.partition,
             class: self.about.class,
@@ -285,12 +273,7 @@ impl Session {
                     self.compare()
                 }
             }
-            (
-                Stage::Comparing { leaves },
-                Answer::Compared {
-                    wants, rows, more, ..
-                },
-            ) => {
+            (Stage::Comparing { leaves }, Answer::Compared { wants, rows, more, .. }) => {
                 self.truncated |= more;
                 let wanted = wants
                     .into_iter()
@@ -368,11 +351,7 @@ impl Session {
     }
 
     fn give(&mut self, wanted: Vec<ItemKey>, trees: &Trees, now_ms: u64) -> Action {
-        let next = if wanted.is_empty() {
-            Next::Compare
-        } else {
-            Next::Give { wanted }
-        };
+        let next = if wanted.is_empty() { Next::Compare } else { Next::Give { wanted } };
         self.go_on(next, trees, now_ms)
     }
 
@@ -403,9 +382,6 @@ impl Session {
         }
         self.due_ms = now_ms + ANSWER_TIMEOUT_MS;
         self.stage = Stage::Giving { wanted };
-        Some(Action::Ask(Ask::Give {
-            partition: self.about.partition,
-            rows,
-        }))
+        Some(Action::Ask(Ask::Give { partition: self.about.partition, rows }))
     }
 }

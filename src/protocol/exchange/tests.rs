@@ -22,9 +22,7 @@ const CLASS: Class = 3;
 
 /// What a message takes on the wire: its encoding behind length and checksum.
 fn frame_bytes(message: &Message) -> usize {
-    8 + postcard::to_stdvec(message)
-        .expect("it encodes into memory")
-        .len()
+    8 + postcard::to_stdvec(message).expect("it encodes into memory").len()
 }
 
 /// One side: rows and their trees.
@@ -39,10 +37,7 @@ impl Replica {
         trees.set_partitions(1);
         trees.next_request(0, 0).expect("the first partition");
         trees.on_leaves(&[], true, |_| CLASS);
-        Replica {
-            rows: BTreeMap::new(),
-            trees,
-        }
+        Replica { rows: BTreeMap::new(), trees }
     }
 
     fn sync(&mut self, key: &ItemKey, set: &SiblingSet) {
@@ -95,18 +90,11 @@ impl Replica {
 
     fn answer(&mut self, ask: Ask, most: usize) -> Answer {
         match ask {
-            Ask::Branches {
-                partition,
-                class,
-                level,
-                nodes,
-            } => {
+            Ask::Branches { partition, class, level, nodes } => {
                 let differing = differing_children(&self.trees, partition, class, level, &nodes);
                 Answer::Branches(differing.expect("the trees are known"))
             }
-            Ask::Compare {
-                buckets, leaves, ..
-            } => {
+            Ask::Compare { buckets, leaves, .. } => {
                 let (mine, done) = self.leaves(&buckets, MAX_LEAVES);
                 let mine: Vec<_> = mine
                     .into_iter()
@@ -114,17 +102,12 @@ impl Replica {
                     .collect();
                 let (wants, gives) = compare(&mine, &leaves);
                 let (rows, all) = self.read(gives.iter(), most);
-                Answer::Compared {
-                    wants,
-                    rows,
-                    more: !done || !all,
-                }
+                Answer::Compared { wants, rows, more: !done || !all }
             }
             Ask::Pull { after, .. } => {
                 let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
-                let after = keys
-                    .iter()
-                    .filter(|key| after.as_ref().is_none_or(|after| *key > after));
+                let after =
+                    keys.iter().filter(|key| after.as_ref().is_none_or(|after| *key > after));
                 let (rows, done) = self.read(after, most);
                 let next = rows.last().map(|(key, _)| key.clone()).filter(|_| !done);
                 Answer::Pulled { rows, next }
@@ -153,32 +136,18 @@ fn play(a: &mut Replica, b: &mut Replica, most: usize) -> Outcome {
     let (_, theirs) = b.trees.root(PARTITION, CLASS).expect("known");
     let mut now_ms = 1_000;
     let peer = NodeId(2);
-    let mut session = Session::new(
-        Difference::new(peer, PARTITION, CLASS),
-        &a.trees,
-        theirs,
-        now_ms,
-    );
+    let mut session =
+        Session::new(Difference::new(peer, PARTITION, CLASS), &a.trees, theirs, now_ms);
     let mut action = session.on_tick(&a.trees, now_ms);
-    let mut outcome = Outcome {
-        complete: false,
-        bytes: 0,
-        rounds: 0,
-        rested_ms: 0,
-    };
+    let mut outcome = Outcome { complete: false, bytes: 0, rounds: 0, rested_ms: 0 };
     loop {
         action = match action.expect("a session always has something to do") {
             Action::Ask(ask) => {
                 let id = MessageId(1);
-                let message = Message::Ask {
-                    id,
-                    question: Question::Exchange(ask.clone()).into(),
-                };
+                let message = Message::Ask { id, question: Question::Exchange(ask.clone()).into() };
                 let answer = b.answer(ask, most);
-                let reply = Message::Answer {
-                    id,
-                    answer: questions::Answer::Exchange(Ok(answer.clone())),
-                };
+                let reply =
+                    Message::Answer { id, answer: questions::Answer::Exchange(Ok(answer.clone())) };
                 outcome.bytes += frame_bytes(&message) + frame_bytes(&reply);
                 outcome.rounds += 1;
                 assert!(outcome.rounds < 10_000, "the session does not end");
@@ -224,13 +193,7 @@ fn key(number: u32) -> ItemKey {
 
 /// A state with one value, written by this node.
 fn state(node: u64, counter: u64, bytes: usize) -> SiblingSet {
-    let dot = Dot {
-        actor: Actor {
-            node: NodeId(node),
-            epoch: Epoch(9),
-        },
-        counter,
-    };
+    let dot = Dot { actor: Actor { node: NodeId(node), epoch: Epoch(9) }, counter };
     let version = Version {
         value: Some(Bytes::from(vec![b'v'; bytes])),
         content_type: "text/plain".into(),
@@ -255,10 +218,7 @@ fn one_difference_costs_a_few_kilobytes_however_many_items_agree() {
         let outcome = play(&mut a, &mut b, 512);
         assert!(outcome.complete);
         assert_eq!(a.rows, b.rows);
-        assert_eq!(
-            a.trees.root(PARTITION, CLASS),
-            b.trees.root(PARTITION, CLASS)
-        );
+        assert_eq!(a.trees.root(PARTITION, CLASS), b.trees.root(PARTITION, CLASS));
         costs.push(outcome.bytes);
     }
     println!("one difference of 900 bytes costs {costs:?} bytes among 1,000 and 20,000 items");
@@ -290,15 +250,9 @@ fn overdue_answers_end_it() {
     let (a, mut b) = (Replica::new(), Replica::new());
     b.sync(&key(1), &state(1, 1, 1));
     let mut session = Session::new(Difference::new(NodeId(2), PARTITION, CLASS), &a.trees, 1, 0);
-    assert!(matches!(
-        session.on_tick(&a.trees, 0),
-        Some(Action::Ask(Ask::Branches { .. }))
-    ));
+    assert!(matches!(session.on_tick(&a.trees, 0), Some(Action::Ask(Ask::Branches { .. }))));
     assert_eq!(session.on_tick(&a.trees, ANSWER_TIMEOUT_MS - 1), None);
-    assert_eq!(
-        session.on_tick(&a.trees, ANSWER_TIMEOUT_MS),
-        Some(Action::End { complete: false })
-    );
+    assert_eq!(session.on_tick(&a.trees, ANSWER_TIMEOUT_MS), Some(Action::End { complete: false }));
     assert_eq!(session.on_answer(Answer::Given, &a.trees, 0), None);
 }
 

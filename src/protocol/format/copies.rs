@@ -63,13 +63,7 @@ impl PartitionSums {
         let width = u32::try_from(sums.sums.len()).unwrap_or(u32::MAX);
         let there = (0..).zip(&sums.sums).filter(|(_, sum)| sum.0 != 0);
         let short = there.map(|(bucket, sum)| (bucket, (sum.0 as u64).to_le_bytes()));
-        PartitionSums {
-            table,
-            partition,
-            width,
-            sums: short.collect(),
-            unsure: sums.unsure,
-        }
+        PartitionSums { table, partition, width, sums: short.collect(), unsure: sums.unsure }
     }
 
     /// The sums as bytes for a file.
@@ -90,10 +84,7 @@ impl PartitionSums {
         let mut changed: BTreeSet<u32> = self.unsure.union(&earlier.unsure).copied().collect();
         let (mine, theirs): (BTreeSet<_>, BTreeSet<_>) =
             (self.sums.iter().collect(), earlier.sums.iter().collect());
-        changed.extend(
-            mine.symmetric_difference(&theirs)
-                .map(|(bucket, _)| *bucket),
-        );
+        changed.extend(mine.symmetric_difference(&theirs).map(|(bucket, _)| *bucket));
         changed
     }
 }
@@ -281,16 +272,10 @@ mod tests {
             PartitionSums::new(TableId(1), 0, sums)
         };
         let earlier = of(&[0, 1, 2, 3, 4], &[4]);
-        assert_eq!(
-            of(&[0, 1, 2, 3, 4], &[]).changed_since(&earlier),
-            BTreeSet::from([4])
-        );
+        assert_eq!(of(&[0, 1, 2, 3, 4], &[]).changed_since(&earlier), BTreeSet::from([4]));
         let now = of(&[5, 1, 0, 7, 4], &[1]);
         assert_eq!(now.changed_since(&earlier), BTreeSet::from([0, 1, 2, 3, 4]));
-        assert_eq!(
-            of(&[0, 1], &[]).changed_since(&earlier),
-            BTreeSet::from([0, 1])
-        );
+        assert_eq!(of(&[0, 1], &[]).changed_since(&earlier), BTreeSet::from([0, 1]));
     }
 
     #[test]

@@ -49,18 +49,15 @@ pub(super) fn write<F: Flavor>(message: &Message, flavor: F) -> postcard::Result
         _ => {}
     }
     match message {
-        Message::Answer {
-            id,
-            answer: Answer::Exchange(answer),
-        } => say(EXCHANGE_ANSWER, id, answer, flavor),
-        Message::Answer {
-            id,
-            answer: Answer::Scan(answer),
-        } => say(SCAN_ANSWER, id, answer, flavor),
-        Message::Answer {
-            id,
-            answer: Answer::Changes(answer),
-        } => say(CHANGES_ANSWER, id, answer, flavor),
+        Message::Answer { id, answer: Answer::Exchange(answer) } => {
+            say(EXCHANGE_ANSWER, id, answer, flavor)
+        }
+        Message::Answer { id, answer: Answer::Scan(answer) } => {
+            say(SCAN_ANSWER, id, answer, flavor)
+        }
+        Message::Answer { id, answer: Answer::Changes(answer) } => {
+            say(CHANGES_ANSWER, id, answer, flavor)
+        }
         Message::Used { id, used } => say(USED, id, used, flavor),
         // All other messages have the same layout in every version.
         _ => postcard::serialize_with_flavor(message, flavor),
@@ -85,10 +82,7 @@ pub(super) fn read(payload: &[u8]) -> postcard::Result<(Message, &[u8])> {
     if spoken() >= SHARED_SINCE {
         return postcard::take_from_bytes(payload);
     }
-    let ask = |id, question| Message::Ask {
-        id,
-        question: Box::new(question),
-    };
+    let ask = |id, question| Message::Ask { id, question: Box::new(question) };
     let answer = |id, answer| Message::Answer { id, answer };
     let (kind, _) = postcard::take_from_bytes::<u32>(payload)?;
     match kind {

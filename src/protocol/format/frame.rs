@@ -159,14 +159,10 @@ pub fn room_for(message: &Message) -> usize {
         Message::Write { key, set, .. } => {
             MAX_SMALL_FRAME_BYTES + key.as_bytes().len() + set.room_bytes()
         }
-        Message::ReadAnswer {
-            answer: Ok(ReadAnswer::State(set)),
-            ..
-        } => MAX_SMALL_FRAME_BYTES + set.room_bytes(),
-        Message::ReadAnswer {
-            answer: Ok(ReadAnswer::Hash { .. }),
-            ..
+        Message::ReadAnswer { answer: Ok(ReadAnswer::State(set)), .. } => {
+            MAX_SMALL_FRAME_BYTES + set.room_bytes()
         }
+        Message::ReadAnswer { answer: Ok(ReadAnswer::Hash { .. }), .. }
         | Message::WriteAnswer { answer: Ok(()), .. }
         | Message::Probe { .. }
         | Message::ProbeAnswer { .. } => MAX_SMALL_FRAME_BYTES,
@@ -189,10 +185,7 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     let start = buffer.len();
     let payload_start = start + HEADER_BYTES;
     buffer.extend_from_slice(&[0; HEADER_BYTES]);
-    let appender = Appender {
-        end: payload_start + MAX_FRAME_BYTES,
-        buffer,
-    };
+    let appender = Appender { end: payload_start + MAX_FRAME_BYTES, buffer };
     let written = super::in_version(version, || earlier::write(message, appender));
     let failed = match written {
         Ok(Ok(())) => None,
@@ -240,11 +233,7 @@ pub struct Decoder {
 impl Decoder {
     /// A decoder at the beginning of a stream of this format version.
     pub fn new(version: u32) -> Self {
-        Decoder {
-            buffer: BytesMut::new(),
-            version,
-            sent_ms: None,
-        }
+        Decoder { buffer: BytesMut::new(), version, sent_ms: None }
     }
 
     /// The sender's time when it wrote what arrived since the last stamp. Each stamp is returned
@@ -287,10 +276,7 @@ impl Decoder {
             };
             let found = crc32c::crc32c(payload);
             if found != checksum {
-                return Err(FrameError::BadChecksum {
-                    claimed: checksum,
-                    found,
-                });
+                return Err(FrameError::BadChecksum { claimed: checksum, found });
             }
             let message = decode_payload(payload, self.version);
             self.buffer.advance(HEADER_BYTES + length);

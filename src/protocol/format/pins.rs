@@ -67,13 +67,8 @@ fn rows() -> Vec<(&'static str, Row)> {
     let mut siblings = deleted.clone();
     siblings.set.sync(&other.set);
     let made = Some(Bytes::from_static(b"made"));
-    let (folded, _) = plan_fold(
-        siblings.clone(),
-        (made, "a/b".into()),
-        None,
-        &minting("a", 4_000),
-        20,
-    );
+    let (folded, _) =
+        plan_fold(siblings.clone(), (made, "a/b".into()), None, &minting("a", 4_000), 20);
     vec![
         ("empty", Row::default()),
         ("written", one),
@@ -84,10 +79,7 @@ fn rows() -> Vec<(&'static str, Row)> {
 }
 
 fn expiring() -> Row {
-    Row {
-        set: samples::expiring(),
-        minted: None,
-    }
+    Row { set: samples::expiring(), minted: None }
 }
 
 /// The samples in this version, line by line.
@@ -135,16 +127,12 @@ fn lines(version: u32) -> Vec<(String, String)> {
         lines.push((format!("token {name}"), token));
     }
     let tables = persisted.catalog.tables();
-    let tables: BTreeMap<String, TableDefinition> = tables
-        .map(|(name, definition)| (name.to_string(), definition.clone()))
-        .collect();
+    let tables: BTreeMap<String, TableDefinition> =
+        tables.map(|(name, definition)| (name.to_string(), definition.clone())).collect();
     let file = record::write_config_tables(&tables);
     lines.push(("config-tables".into(), hex(&file)));
     for (name, definition) in &tables {
-        let value = super::encode(
-            &Some(super::definition::Definition3::from(definition)),
-            FIRST,
-        );
+        let value = super::encode(&Some(super::definition::Definition3::from(definition)), FIRST);
         let order = Digest::of(&value.expect("nothing in it is new"));
         lines.push((format!("order {name}"), order.to_string()));
     }
@@ -170,9 +158,7 @@ fn pinned(version: u32) -> BTreeMap<String, String> {
     let path = folder.join(format!("{version}.txt"));
     if version == NEWEST && std::env::var_os(PIN).is_some() {
         let lines = lines(version).into_iter();
-        let text: String = lines
-            .map(|(name, said)| format!("{name}: {said}\n"))
-            .collect();
+        let text: String = lines.map(|(name, said)| format!("{name}: {said}\n")).collect();
         std::fs::write(&path, text).expect("the file can be written");
     }
     let text = std::fs::read_to_string(&path).unwrap_or_else(|error| {
@@ -187,11 +173,7 @@ fn pinned(version: u32) -> BTreeMap<String, String> {
 
 /// Which versions have a file. A rehearsal of the next release adds none.
 fn versions() -> std::ops::RangeInclusive<u32> {
-    FIRST..=if cfg!(feature = "next-release") {
-        NEWEST - 1
-    } else {
-        NEWEST
-    }
+    FIRST..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
 }
 
 #[test]
@@ -209,11 +191,7 @@ fn no_layout_changes_unannounced() {
                  while no release has version {version}: {PIN}=1 cargo test -p kinfold-protocol format"
             );
         }
-        assert_eq!(
-            lines.len(),
-            pinned.len(),
-            "a sample of version {version} is gone"
-        );
+        assert_eq!(lines.len(), pinned.len(), "a sample of version {version} is gone");
     }
 }
 
@@ -236,10 +214,7 @@ fn what_older_releases_wrote_is_read() {
                     assert_eq!(hex(&again), said[2..], "{name} of version {version}");
                     let wanted = samples::persisted();
                     assert!(read.catalog.tables().eq(wanted.catalog.tables()));
-                    assert_eq!(
-                        (read.members, read.layouts),
-                        (wanted.members, wanted.layouts)
-                    );
+                    assert_eq!((read.members, read.layouts), (wanted.members, wanted.layouts));
                 }
                 "keys" => {
                     let read: Catalog = super::decode(&bytes(&said), version).expect("it is read");

@@ -37,10 +37,7 @@ use self::exchanges::exchanges;
 pub use self::expiries::expiring;
 
 fn dot(counter: u64) -> Dot {
-    let actor = Actor {
-        node: NodeId::of("a"),
-        epoch: Epoch(0xfeed_beef),
-    };
+    let actor = Actor { node: NodeId::of("a"), epoch: Epoch(0xfeed_beef) };
     Dot { actor, counter }
 }
 
@@ -109,10 +106,7 @@ fn forward(id: u64, ask: Ask) -> Message {
 }
 
 fn forwarded(id: u64, response: Response) -> Message {
-    Message::ForwardAnswer {
-        id: MessageId(id),
-        response: Box::new(response),
-    }
+    Message::ForwardAnswer { id: MessageId(id), response: Box::new(response) }
 }
 
 fn pulse() -> Pulse {
@@ -126,10 +120,7 @@ fn pulse() -> Pulse {
         layout_synced: 2,
         synced_tag: u32::MAX,
         layout_read: 1,
-        posture: Posture {
-            mode: Mode::Enforce,
-            secrets: [u32::MAX, 0, 0, 0],
-        },
+        posture: Posture { mode: Mode::Enforce, secrets: [u32::MAX, 0, 0, 0] },
     }
 }
 
@@ -170,11 +161,7 @@ fn member(name: &str, status: Status) -> Member {
 
 /// The layout of a cluster that was just founded.
 fn layout() -> Layout {
-    let founder = Candidate {
-        node: NodeId::of("a"),
-        weight_milli: 1000,
-        zone: Arc::from("z1"),
-    };
+    let founder = Candidate { node: NodeId::of("a"), weight_milli: 1000, zone: Arc::from("z1") };
     Layout::founding(4, 3, founder)
 }
 
@@ -198,23 +185,14 @@ pub fn catalog() -> Catalog {
     let mut change = |change| {
         at_us += 1;
         let by = Arc::from("a");
-        catalog
-            .apply(&change, &Stamp { at_us, by })
-            .expect("a change that can be made");
+        catalog.apply(&change, &Stamp { at_us, by }).expect("a change that can be made");
     };
-    let unlawful = Lawfulness::Unlawful {
-        law: Arc::from("commutative"),
-        counterexample: Arc::from("{}"),
-    };
+    let unlawful =
+        Lawfulness::Unlawful { law: Arc::from("commutative"), counterexample: Arc::from("{}") };
     for (name, text, kind, lawfulness) in [
         ("mine", "1.0", ModuleKind::Reconciler, Lawfulness::Unchecked),
         ("mine", "1.1", ModuleKind::Reconciler, unlawful),
-        (
-            "counts",
-            "2.0",
-            ModuleKind::DataType,
-            Lawfulness::NoCounterexample { cases: 1000 },
-        ),
+        ("counts", "2.0", ModuleKind::DataType, Lawfulness::NoCounterexample { cases: 1000 }),
         ("gone", "3.0", ModuleKind::Reconciler, Lawfulness::Unchecked),
     ] {
         change(CatalogChange::SetReconciler {
@@ -222,13 +200,8 @@ pub fn catalog() -> Catalog {
             module: module_info(text, kind, lawfulness),
         });
     }
-    change(CatalogChange::RollBack {
-        name: Arc::from("mine"),
-        digest: None,
-    });
-    change(CatalogChange::DeleteReconciler {
-        name: Arc::from("gone"),
-    });
+    change(CatalogChange::RollBack { name: Arc::from("mine"), digest: None });
+    change(CatalogChange::DeleteReconciler { name: Arc::from("gone") });
     let every_setting = TableDefinition {
         n: 5,
         r: QuorumSize::Count(2),
@@ -248,15 +221,9 @@ pub fn catalog() -> Catalog {
         ("plain", TableDefinition::default()),
         ("gone", TableDefinition::default()),
     ] {
-        change(CatalogChange::SetTable {
-            name: Arc::from(name),
-            definition,
-            seen: None,
-        });
+        change(CatalogChange::SetTable { name: Arc::from(name), definition, seen: None });
     }
-    change(CatalogChange::DeleteTable {
-        name: Arc::from("gone"),
-    });
+    change(CatalogChange::DeleteTable { name: Arc::from("gone") });
     catalog.propose_table("proposed", TableDefinition::default());
     let built_in = module_info("lww", ModuleKind::Reconciler, Lawfulness::BuiltIn);
     catalog.propose_reconciler("lww", built_in);
@@ -266,10 +233,7 @@ pub fn catalog() -> Catalog {
 /// Keys, one of them revoked. Format versions before 4 have none.
 pub fn keys() -> Catalog {
     let mut catalog = Catalog::default();
-    let by = || Stamp {
-        at_us: 1,
-        by: "a".into(),
-    };
+    let by = || Stamp { at_us: 1, by: "a".into() };
     for number in [1, 2] {
         let key = Key {
             name: "shop".into(),
@@ -278,19 +242,13 @@ pub fn keys() -> Catalog {
             expires_us: Some(9_000_000),
             made_by: Maker::Key(KeyId([3; 10])),
             made_us: 1_000_000,
-            limits: Limits {
-                reads_per_second: Some(100),
-                ..Limits::default()
-            },
+            limits: Limits { reads_per_second: Some(100), ..Limits::default() },
             is_revoked: false,
             keeps_made: false,
             signing: None,
         };
-        let change = CatalogChange::SetKey {
-            id: KeyId([number; 10]),
-            key: Box::new(key),
-            seen: None,
-        };
+        let change =
+            CatalogChange::SetKey { id: KeyId([number; 10]), key: Box::new(key), seen: None };
         catalog.apply(&change, &by()).expect("there is room");
     }
     catalog.revoke_unnamed(KeyId([2; 10]), by().at_us);
@@ -299,20 +257,13 @@ pub fn keys() -> Catalog {
 
 /// What a node remembers over a restart.
 pub fn persisted() -> Persisted {
-    let statuses = [
-        ("a", Status::Up),
-        ("b", Status::Joining),
-        ("c", Status::Leaving),
-        ("d", Status::Removed),
-    ];
+    let statuses =
+        [("a", Status::Up), ("b", Status::Joining), ("c", Status::Leaving), ("d", Status::Removed)];
     Persisted {
         node: NodeId::of("a"),
         incarnation: 8,
         cluster: Some(ClusterId(5)),
-        members: statuses
-            .map(|(name, status)| member(name, status))
-            .into_iter()
-            .collect(),
+        members: statuses.map(|(name, status)| member(name, status)).into_iter().collect(),
         layouts: vec![layout()],
         catalog: catalog(),
     }
@@ -322,11 +273,7 @@ pub fn persisted() -> Persisted {
 fn refusals() -> Vec<Refusal> {
     vec![
         Refusal::NoSuchTable,
-        Refusal::QuorumUnmet {
-            needed: 2,
-            got: 1,
-            may_be_stored: true,
-        },
+        Refusal::QuorumUnmet { needed: 2, got: 1, may_be_stored: true },
         Refusal::Overloaded,
         Refusal::NotReady("joining".into()),
         Refusal::TooManySiblings { siblings: 101 },
@@ -352,23 +299,13 @@ fn explanations() -> Vec<Response> {
         FoldOutcome::Quarantined,
     ];
     let saw = [Saw::Silent, Saw::Failed, Saw::Nothing];
-    let witness = |saw: &Saw| Witness {
-        node: NodeId::of("c"),
-        primary: false,
-        saw: saw.clone(),
-    };
+    let witness = |saw: &Saw| Witness { node: NodeId::of("c"), primary: false, saw: saw.clone() };
     let explain = |outcome| Explanation {
         told: Response::Absent { context: None },
         set: SiblingSet::new(),
         witnesses: saw.iter().map(witness).collect(),
         module: None,
-        fold: Some(FoldReport {
-            outcome,
-            cost: GuestCost {
-                fuel: 300,
-                time_us: 0,
-            },
-        }),
+        fold: Some(FoldReport { outcome, cost: GuestCost { fuel: 300, time_us: 0 } }),
     };
     let explained = |outcome| Response::Explained(Box::new(explain(outcome)));
     outcomes.into_iter().map(explained).collect()
@@ -385,16 +322,10 @@ pub fn one_of_each() -> Vec<Message> {
             hash_only: true,
             once: Some(Once::of_numbers(300, 2)),
         },
+        Message::ReadAnswer { id, answer: Ok(ReadAnswer::State(set(b"value"))) },
         Message::ReadAnswer {
             id,
-            answer: Ok(ReadAnswer::State(set(b"value"))),
-        },
-        Message::ReadAnswer {
-            id,
-            answer: Ok(ReadAnswer::Hash {
-                hash: StateHash([7; 16]),
-                is_empty: false,
-            }),
+            answer: Ok(ReadAnswer::Hash { hash: StateHash([7; 16]), is_empty: false }),
         },
         Message::ReadAnswer {
             id,
@@ -402,10 +333,7 @@ pub fn one_of_each() -> Vec<Message> {
         },
         write(b"\0\xff"),
         Message::WriteAnswer { id, answer: Ok(()) },
-        Message::WriteAnswer {
-            id,
-            answer: Err(Refusal::Overloaded),
-        },
+        Message::WriteAnswer { id, answer: Err(Refusal::Overloaded) },
         forward(1, Ask::Get { raw: true }),
         forward(
             2,
@@ -416,18 +344,8 @@ pub fn one_of_each() -> Vec<Message> {
                 representation: true,
             },
         ),
-        forward(
-            3,
-            Ask::Delete {
-                client: Some(context()),
-            },
-        ),
-        forward(
-            4,
-            Ask::Operate {
-                operation: Bytes::from_static(b"{}"),
-            },
-        ),
+        forward(3, Ask::Delete { client: Some(context()) }),
+        forward(4, Ask::Operate { operation: Bytes::from_static(b"{}") }),
         forwarded(
             5,
             Response::Value(ValueResponse {
@@ -443,50 +361,29 @@ pub fn one_of_each() -> Vec<Message> {
         ),
         forwarded(
             6,
-            Response::Siblings {
-                set: set(b"value"),
-                reason: Some("trap".into()),
-                raw: false,
-            },
+            Response::Siblings { set: set(b"value"), reason: Some("trap".into()), raw: false },
         ),
-        forwarded(
-            7,
-            Response::Absent {
-                context: Some(context()),
-            },
-        ),
+        forwarded(7, Response::Absent { context: Some(context()) }),
         forwarded(8, Response::Written { context: context() }),
         forwarded(
             9,
-            Response::Refused(Refusal::QuorumUnmet {
-                needed: 2,
-                got: 1,
-                may_be_stored: true,
-            }),
+            Response::Refused(Refusal::QuorumUnmet { needed: 2, got: 1, may_be_stored: true }),
         ),
         forward(10, Ask::Explain),
         forwarded(
             11,
             Response::Explained(Box::new(Explanation {
-                told: Response::Absent {
-                    context: Some(context()),
-                },
+                told: Response::Absent { context: Some(context()) },
                 set: set(b"value"),
                 witnesses: vec![Witness {
                     node: NodeId::of("b"),
                     primary: true,
-                    saw: Saw::State {
-                        hash: StateHash([9; 16]),
-                        siblings: vec![dot(9)],
-                    },
+                    saw: Saw::State { hash: StateHash([9; 16]), siblings: vec![dot(9)] },
                 }],
                 module: Some((Arc::from("cart-union"), Digest::of(b"module"))),
                 fold: Some(FoldReport {
                     outcome: FoldOutcome::Deleted,
-                    cost: GuestCost {
-                        fuel: 7,
-                        time_us: 8,
-                    },
+                    cost: GuestCost { fuel: 7, time_us: 8 },
                 }),
             })),
         ),
@@ -498,10 +395,7 @@ pub fn one_of_each() -> Vec<Message> {
             address: Arc::from("127.0.0.1:8102"),
             wall_us: 2_000_000,
             may_found: false,
-            answers: Some(Answered {
-                round: 9,
-                wall_us: 1_000_000,
-            }),
+            answers: Some(Answered { round: 9, wall_us: 1_000_000 }),
             members: vec![member("b", Status::Leaving)],
             pulses: vec![pulse()],
             layouts: vec![layout()],
@@ -514,53 +408,24 @@ pub fn one_of_each() -> Vec<Message> {
             },
             parts: Some(vec![(7, 8)]),
         })),
-        Message::FetchModule {
-            digest: Digest::of(b"module"),
-        },
+        Message::FetchModule { digest: Digest::of(b"module") },
         module(3),
-        Message::Module {
-            digest: Digest::of(b"module"),
-            bytes: None,
-        },
+        Message::Module { digest: Digest::of(b"module"), bytes: None },
     ];
     all.extend([
-        Message::Offer {
-            id,
-            digests: vec![Digest::of(b"module")],
-        },
-        Message::Adopt {
-            id,
-            catalog: Box::new(catalog()),
-        },
+        Message::Offer { id, digests: vec![Digest::of(b"module")] },
+        Message::Adopt { id, catalog: Box::new(catalog()) },
         Message::Accepted { id },
     ]);
     let refused = refusals().into_iter().map(Response::Refused);
-    all.extend(
-        refused
-            .chain(explanations())
-            .map(|response| forwarded(12, response)),
-    );
+    all.extend(refused.chain(explanations()).map(|response| forwarded(12, response)));
     all.extend(exchanges());
-    all.push(Message::NotUnderstood {
-        id,
-        kind: 99,
-        why: "upgrade it".to_owned(),
-    });
+    all.push(Message::NotUnderstood { id, kind: 99, why: "upgrade it".to_owned() });
     all.push(Message::Used {
         id,
-        used: vec![(
-            ShareId(7),
-            Usage {
-                reads: 300,
-                writes: 1,
-                bytes: 70_000,
-            },
-        )],
+        used: vec![(ShareId(7), Usage { reads: 300, writes: 1, bytes: 70_000 })],
     });
-    let sort_keys = SortKeys {
-        end: Some(vec![0xff]),
-        ..SortKeys::default()
-    };
+    let sort_keys = SortKeys { end: Some(vec![0xff]), ..SortKeys::default() };
     all.push(Message::Ask {
         id,
         question: Question::Scan(scan::Ask {
@@ -588,9 +453,6 @@ pub fn one_of_each() -> Vec<Message> {
     });
     all.extend(expiries::messages(id));
     all.extend(following::messages(id));
-    all.push(Message::Strict {
-        id,
-        message: Box::default(),
-    });
+    all.push(Message::Strict { id, message: Box::default() });
     all
 }

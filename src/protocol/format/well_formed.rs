@@ -10,10 +10,7 @@ const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
 /// Whether a message obeys the invariants that the machines rely on.
 pub(super) fn is_well_formed(message: &Message) -> bool {
     match message {
-        Message::ReadAnswer {
-            answer: Ok(ReadAnswer::State(set)),
-            ..
-        }
+        Message::ReadAnswer { answer: Ok(ReadAnswer::State(set)), .. }
         | Message::Write { set, .. } => set.is_well_formed(),
         Message::Forward { item, .. } if item.timeout_ms > MAX_TIMEOUT_MS => false,
         Message::Forward { item, .. } => match &item.ask {

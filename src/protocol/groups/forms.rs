@@ -13,10 +13,7 @@ use super::super::siblings::{self, SiblingSet};
 use super::super::strict::request::{Item, Version};
 
 /// The writer of all strict items.
-pub const ACTOR: Actor = Actor {
-    node: NodeId::NOBODY,
-    epoch: Epoch(0),
-};
+pub const ACTOR: Actor = Actor { node: NodeId::NOBODY, epoch: Epoch(0) };
 
 fn dot(Version(counter): Version) -> Dot {
     let actor = ACTOR;
@@ -55,10 +52,7 @@ pub fn set(item: &Item) -> SiblingSet {
 pub fn item(set: &SiblingSet) -> Option<Item> {
     let item = copied(set)?;
     let (dot, _) = set.siblings().next()?;
-    (dot.actor == ACTOR).then(|| Item {
-        version: Version(dot.counter),
-        ..item
-    })
+    (dot.actor == ACTOR).then(|| Item { version: Version(dot.counter), ..item })
 }
 
 /// What a strict table makes of an eventual item with one version, which has no version of a strict

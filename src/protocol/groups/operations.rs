@@ -23,10 +23,7 @@ pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
         return failed("the table's reconciler has not arrived there yet");
     };
     let (counter, written_at_us) = run.event;
-    let dot = |counter| Dot {
-        actor: ACTOR,
-        counter,
-    };
+    let dot = |counter| Dot { actor: ACTOR, counter };
     let state = run.state.map(|state| GuestSibling {
         dot: dot(counter - 1),
         version: Version::new(Some(state), Arc::from(STATE_TYPE), written_at_us),
@@ -58,18 +55,12 @@ pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
 pub fn made(reply: GuestReply) -> Made {
     let failed = |why: &str| Made::Failed(Refusal::Failed(why.to_owned()));
     match reply {
-        GuestReply::Done {
-            value: Some(state),
-            view: Some(view),
-        } => Made::Item {
+        GuestReply::Done { value: Some(state), view: Some(view) } => Made::Item {
             state: (state != view.body).then_some(state),
             value: view.body,
             content_type: view.content_type,
         },
-        GuestReply::BadOperation { why, is_wrong } => Made::Refused {
-            why: why.into(),
-            is_wrong,
-        },
+        GuestReply::BadOperation { why, is_wrong } => Made::Refused { why: why.into(), is_wrong },
         GuestReply::Failed(why) | GuestReply::Refused(why) => failed(&why),
         GuestReply::Missing => Made::Failed(Refusal::NotReady(
             "the table's reconciler has not arrived there yet".to_owned(),

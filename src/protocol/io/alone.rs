@@ -41,10 +41,7 @@ impl Alone {
         };
         let _ = cluster.membership.change_catalog(table);
         cluster.on_catalog_changed();
-        Alone {
-            desk: Desk::new(NodeId::of("a"), Now::default(), 1, 0, dice),
-            cluster,
-        }
+        Alone { desk: Desk::new(NodeId::of("a"), Now::default(), 1, 0, dice), cluster }
     }
 
     pub fn io(&mut self) -> Io<'_> {

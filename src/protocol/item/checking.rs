@@ -24,10 +24,7 @@ impl Items {
             return false;
         };
         let (planned, _) = plan_write(Row::default(), &draft, &io.fresh_minting());
-        let request = GuestRequest {
-            check: true,
-            ..slot.guest_request(module, &planned.set)
-        };
+        let request = GuestRequest { check: true, ..slot.guest_request(module, &planned.set) };
         slot.checked = true;
         slot.work(Stage::Checking);
         io.run_guest(Job::SlotGuest(id), request);

@@ -54,11 +54,7 @@ impl Items {
             return self.on_request(io, Origin::Client(request), item);
         }
         self.bytes += item.ask.size_bytes();
-        self.early.push_back(Early {
-            request,
-            item,
-            came_ms: now_ms,
-        });
+        self.early.push_back(Early { request, item, came_ms: now_ms });
     }
 
     /// Goes on with the requests that need not wait any more.
@@ -72,12 +68,7 @@ impl Items {
             .into_iter()
             .partition(|early| is_over || now_ms >= early.until_ms());
         self.early = waiting;
-        for Early {
-            request,
-            mut item,
-            came_ms,
-        } in done
-        {
+        for Early { request, mut item, came_ms } in done {
             self.bytes -= item.ask.size_bytes();
             item.timeout_ms = item.timeout_ms.saturating_sub(now_ms - came_ms);
             self.on_request(io, Origin::Client(request), item);

@@ -56,10 +56,8 @@ impl Slot {
 
     fn note(&mut self, node: NodeId, saw: impl FnOnce() -> Saw) {
         if let Some(notebook) = &mut self.notebook
-            && let Some((_, known)) = notebook
-                .witnesses
-                .iter_mut()
-                .find(|(known, _)| *known == node)
+            && let Some((_, known)) =
+                notebook.witnesses.iter_mut().find(|(known, _)| *known == node)
         {
             *known = saw();
         }
@@ -73,10 +71,7 @@ impl Slot {
                 siblings: set.siblings().map(|(dot, _)| dot).collect(),
             },
             ReadAnswer::Hash { is_empty: true, .. } => Saw::Nothing,
-            ReadAnswer::Hash { hash, .. } => Saw::State {
-                hash: *hash,
-                siblings: Vec::new(),
-            },
+            ReadAnswer::Hash { hash, .. } => Saw::State { hash: *hash, siblings: Vec::new() },
         });
     }
 
@@ -124,11 +119,7 @@ impl Items {
             let ring = ring.as_ref();
             ring.is_some_and(|ring| ring.primaries(partition, n).contains(&node))
         };
-        let witness = |(node, saw)| Witness {
-            node,
-            primary: is_primary(node),
-            saw,
-        };
+        let witness = |(node, saw)| Witness { node, primary: is_primary(node), saw };
         let name = slot.table.definition.reconciler.clone();
         let digest = slot.table.module.as_ref().map(|module| module.digest);
         Response::Explained(Box::new(Explanation {

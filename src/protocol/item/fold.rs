@@ -60,21 +60,13 @@ impl Items {
         let (Some(draft), Some(module)) = (slot.draft(io), slot.table.module.clone()) else {
             return self.store_unfolded(io, id);
         };
-        if draft
-            .once
-            .is_some_and(|once| once.recall(base.set.context()) != Recall::New)
-        {
+        if draft.once.is_some_and(|once| once.recall(base.set.context()) != Recall::New) {
             // A peer has sent the same write meanwhile, and the store will say so.
             return self.store_unfolded(io, id);
         }
         let (planned, written) = plan_write(base.clone(), &draft, &minting);
         let request = slot.guest_request(&module, &planned.set);
-        slot.work(Stage::FoldingWrite {
-            base,
-            planned,
-            written,
-            minting,
-        });
+        slot.work(Stage::FoldingWrite { base, planned, written, minting });
         io.counters.folds_of_writes += 1;
         io.run_guest(Job::SlotGuest(id), request);
     }
@@ -116,12 +108,7 @@ impl Items {
                 self.answer(io, id, response);
                 self.retire(io, id);
             }
-            Stage::FoldingWrite {
-                base,
-                planned,
-                written,
-                minting,
-            } => match reply {
+            Stage::FoldingWrite { base, planned, written, minting } => match reply {
                 GuestReply::Done { value, .. } => {
                     let siblings = guest_siblings(&planned.set);
                     let content_type = match &value {
@@ -136,12 +123,9 @@ impl Items {
                 }
                 _ => self.store_unfolded(io, id),
             },
-            Stage::Applying {
-                base,
-                planned,
-                event,
-                expires,
-            } => self.on_applied(io, id, base, planned, (event, expires), reply),
+            Stage::Applying { base, planned, event, expires } => {
+                self.on_applied(io, id, base, planned, (event, expires), reply)
+            }
             stage => unreachable!("no guest works for {stage:?}"),
         }
     }
@@ -165,10 +149,7 @@ impl Items {
                 max_actors: slot.table.definition.max_actors as usize,
             }
         } else {
-            Mutation::Replace {
-                expected: base.set.hash(),
-                row,
-            }
+            Mutation::Replace { expected: base.set.hash(), row }
         };
         slot.work(stage);
         let request = StoreRequest::Update {

@@ -84,17 +84,9 @@ impl Items {
         };
         let preference = ring.preference(slot.item.partition);
         let n = (slot.table.definition.n as usize).min(preference.len());
-        let usable = if slot.item.strict {
-            &preference[..n]
-        } else {
-            preference
-        };
-        let reachable: Vec<NodeId> = usable
-            .iter()
-            .copied()
-            .filter(|&node| io.cluster.is_up(node))
-            .take(n)
-            .collect();
+        let usable = if slot.item.strict { &preference[..n] } else { preference };
+        let reachable: Vec<NodeId> =
+            usable.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
         // All attempts of one operation go to one node, where the second waits for the first. This
         // is not needed if the module recognises operations by name.
         let meets = slot.item.once.is_some()
@@ -181,11 +173,7 @@ impl Items {
         }
         let owners = ring.preference(slot.item.partition);
         let n = (slot.table.definition.n as usize).min(owners.len());
-        let usable = if slot.item.strict {
-            &owners[..n]
-        } else {
-            owners
-        };
+        let usable = if slot.item.strict { &owners[..n] } else { owners };
         let is_up = |node: &NodeId| io.cluster.is_up(*node);
         let mut reachable = usable.iter().copied().filter(is_up).take(n);
         let untried = |node: &NodeId| *node != io.me && !slot.forwarded_to.contains(node);
@@ -204,10 +192,7 @@ impl Items {
         from: NodeId,
         response: Response,
     ) {
-        let is_full = matches!(
-            response,
-            Response::Refused(Refusal::Storage(StoreError::Full))
-        );
+        let is_full = matches!(response, Response::Refused(Refusal::Storage(StoreError::Full)));
         if is_full || matches!(response, Response::Refused(Refusal::NotReady(_))) {
             // The node did nothing and says so, so this one tries another.
             if let Some(slot) = self.slots.get_mut(&slot) {

@@ -75,12 +75,8 @@ impl Items {
         }
         let is_late =
             |slot: &Slot| !slot.answered && !slot.item.ask.is_read() && !slot.may_be_stored();
-        let late: Vec<SlotId> = self
-            .slots
-            .iter()
-            .filter(|(_, slot)| is_late(slot))
-            .map(|(id, _)| *id)
-            .collect();
+        let late: Vec<SlotId> =
+            self.slots.iter().filter(|(_, slot)| is_late(slot)).map(|(id, _)| *id).collect();
         for id in late {
             self.answer(io, id, Response::Refused(stood_still()));
             self.abandon(io, id);

@@ -103,12 +103,7 @@ enum Stage {
     /// The store mints a dot and writes.
     Storing,
     /// The module folds what the write would leave.
-    FoldingWrite {
-        base: Row,
-        planned: Row,
-        written: Written,
-        minting: Minting,
-    },
+    FoldingWrite { base: Row, planned: Row, written: Written, minting: Minting },
     /// The store swaps in the folded row.
     Swapping { written: Written, row: Row },
     /// The store reads the row that an operation is for.
@@ -249,9 +244,7 @@ impl Items {
         let readiness = io.cluster.readiness(io.now.monotonic_ms);
         readiness.map_err(Refusal::NotReady)?;
         if !io.cluster.has_partition(item.partition) {
-            return Err(Refusal::NotReady(
-                "the layout has no such partition".to_owned(),
-            ));
+            return Err(Refusal::NotReady("the layout has no such partition".to_owned()));
         }
         match self.has_room_for(item.ask.size_bytes()) {
             true => Ok(table.clone()),
@@ -375,11 +368,8 @@ impl Items {
             return;
         }
         // Peers that did not answer in all this time count as failed.
-        let silent: Vec<NodeId> = slot
-            .awaited
-            .iter()
-            .filter_map(|message| io.awaited_node(*message))
-            .collect();
+        let silent: Vec<NodeId> =
+            slot.awaited.iter().filter_map(|message| io.awaited_node(*message)).collect();
         let answered = slot.answered;
         let stored = slot.delta.is_some();
         let writes = !slot.item.ask.is_read();

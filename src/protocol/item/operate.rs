@@ -80,9 +80,7 @@ impl Items {
             return self.show_again(io, id, joined.set);
         }
         let max_actors = slot.table.definition.max_actors as usize;
-        let basis = slot
-            .edit()
-            .map(|it| it.basis(joined.set.context(), max_actors));
+        let basis = slot.edit().map(|it| it.basis(joined.set.context(), max_actors));
         let basis = match basis.transpose() {
             Ok(basis) => basis,
             Err(refusal) => return self.refuse(io, id, refusal),
@@ -105,12 +103,7 @@ impl Items {
             render: true,
             ..slot.guest_request(&module, &planned.set)
         };
-        slot.work(Stage::Applying {
-            base,
-            planned,
-            event: (dot, written_at_us),
-            expires,
-        });
+        slot.work(Stage::Applying { base, planned, event: (dot, written_at_us), expires });
         io.run_guest(Job::SlotGuest(id), request);
     }
 
@@ -140,11 +133,7 @@ impl Items {
         if self.plan_put(io, id) {
             return true;
         }
-        self.fail_write(
-            io,
-            id,
-            StoreError::Io("the ring is not known any more".to_owned()),
-        );
+        self.fail_write(io, id, StoreError::Io("the ring is not known any more".to_owned()));
         false
     }
 
@@ -159,10 +148,7 @@ impl Items {
         reply: GuestReply,
     ) {
         let (state, view) = match reply {
-            GuestReply::Done {
-                value: Some(state),
-                view: Some(view),
-            } => (state, view),
+            GuestReply::Done { value: Some(state), view: Some(view) } => (state, view),
             reply => {
                 return self.refuse(io, id, refusal(reply));
             }
@@ -179,16 +165,11 @@ impl Items {
             once => plan_operation(planned, event, state, expires, once, max_actors),
         };
         let response = match slot.edit().filter(|edit| edit.is_brief) {
-            Some(edit) => Response::Written {
-                context: edit.context_after(event),
-            },
+            Some(edit) => Response::Written { context: edit.context_after(event) },
             None => slot.view_response(&row.set, view),
         };
         if self.plan_operation_put(io, id) {
-            let stage = Stage::SwappingOperation {
-                row: row.clone(),
-                response,
-            };
+            let stage = Stage::SwappingOperation { row: row.clone(), response };
             self.swap(io, id, base, row, stage);
         }
     }
@@ -213,10 +194,7 @@ impl Slot {
             return None;
         }
         let since_us = if begins { now_us } else { set.since_us() };
-        Some(Expiry {
-            at_us: at_us.unwrap_or(NEVER_US),
-            since_us,
-        })
+        Some(Expiry { at_us: at_us.unwrap_or(NEVER_US), since_us })
     }
 }
 

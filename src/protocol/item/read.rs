@@ -20,14 +20,10 @@ impl Items {
         };
         let preference = ring.preference(slot.item.partition);
         let n = (slot.table.definition.n as usize).min(preference.len());
-        let (get, actions) = Get::new(
-            preference,
-            n,
-            slot.item.r as usize,
-            slot.item.strict,
-            io.me,
-            |node| io.cluster.is_up(node),
-        );
+        let (get, actions) =
+            Get::new(preference, n, slot.item.r as usize, slot.item.strict, io.me, |node| {
+                io.cluster.is_up(node)
+            });
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.get = Some(get);
         }
@@ -61,13 +57,7 @@ impl Items {
                 }
                 GetAction::Ask { node, hash_only } => {
                     let hash_only = hash_only && takes_hashes;
-                    let read = |id| Message::Read {
-                        id,
-                        partition,
-                        key,
-                        hash_only,
-                        once,
-                    };
+                    let read = |id| Message::Read { id, partition, key, hash_only, once };
                     self.ask(io, node, Asked::Read(id), id, read);
                 }
                 GetAction::Answer { set, hash } => self.on_read(io, id, set, hash),
@@ -212,11 +202,7 @@ impl Items {
                     let context = (!set.is_empty()).then(|| set.context().clone());
                     Response::Absent { context }
                 } else {
-                    Response::Siblings {
-                        set,
-                        reason: None,
-                        raw: true,
-                    }
+                    Response::Siblings { set, reason: None, raw: true }
                 };
                 io.counters.quorum_met += 1;
                 self.answer(io, id, response);
@@ -239,9 +225,7 @@ impl Items {
                         true => Context::new(),
                         false => set.context().clone(),
                     };
-                    slot.item.ask = Ask::Delete {
-                        client: Some(client),
-                    };
+                    slot.item.ask = Ask::Delete { client: Some(client) };
                     self.begin(io, id);
                 }
             }

@@ -47,8 +47,7 @@ impl Absence {
 
     /// Whether the last such time lies within the time for which keys are kept.
     fn is_recent(&self, now_ms: u64) -> bool {
-        self.last_ms
-            .is_none_or(|last_ms| now_ms < last_ms + KEPT_MS)
+        self.last_ms.is_none_or(|last_ms| now_ms < last_ms + KEPT_MS)
     }
 }
 

@@ -21,10 +21,7 @@ pub(crate) const STATE_TYPE: &str = "application/octet-stream";
 pub fn guest_siblings(set: &SiblingSet) -> Vec<GuestSibling> {
     let mut siblings: Vec<GuestSibling> = set
         .siblings()
-        .map(|(dot, version)| GuestSibling {
-            dot: version.folds_as(dot),
-            version: version.clone(),
-        })
+        .map(|(dot, version)| GuestSibling { dot: version.folds_as(dot), version: version.clone() })
         .collect();
     siblings.sort_by_key(|sibling| sibling.dot);
     siblings
@@ -79,21 +76,13 @@ pub(crate) fn show(
     }
     let Some(module) = &table.module else {
         // If the table names a reconciler that this node does not know yet, the response says so.
-        let reason = table
-            .definition
-            .reconciler
-            .as_ref()
-            .map(|name| match table.is_orphaned {
-                true => format!(
-                    "the reconciler {name} was deleted; upload it again, or give the table another"
-                ),
-                false => format!("the reconciler {name} is not known on this node yet"),
-            });
-        return Shown::Told(Response::Siblings {
-            set,
-            reason,
-            raw: false,
+        let reason = table.definition.reconciler.as_ref().map(|name| match table.is_orphaned {
+            true => format!(
+                "the reconciler {name} was deleted; upload it again, or give the table another"
+            ),
+            false => format!("the reconciler {name} is not known on this node yet"),
         });
+        return Shown::Told(Response::Siblings { set, reason, raw: false });
     };
     let request = guest_request(table, key, module, &set);
     // Clients can read what was stored, even if the table has a smaller limit since then. And they
@@ -126,9 +115,7 @@ pub fn told(
 }
 
 fn value_sizes(set: &SiblingSet) -> impl Iterator<Item = u64> {
-    let values = set
-        .siblings()
-        .filter_map(|(_, version)| version.value.as_ref());
+    let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
     values.map(|value| value.len() as u64)
 }
 
@@ -199,20 +186,13 @@ pub(crate) fn folded(table: &Table, set: SiblingSet, reply: GuestReply, now_us: 
     };
     let reason = match reply {
         GuestReply::Done { value: None, .. } => {
-            return Response::Absent {
-                context: Some(set.context().clone()),
-            };
+            return Response::Absent { context: Some(set.context().clone()) };
         }
         // The last write has expired, and what it replaced has not.
         GuestReply::Done { .. } if ends_us <= now_us => {
-            return Response::Absent {
-                context: Some(set.context().ended()),
-            };
+            return Response::Absent { context: Some(set.context().ended()) };
         }
-        GuestReply::Done {
-            value: Some(value),
-            view,
-        } => {
+        GuestReply::Done { value: Some(value), view } => {
             let (value, content_type) = match view {
                 Some(view) => (view.body, view.content_type),
                 None => {
@@ -243,9 +223,5 @@ pub(crate) fn folded(table: &Table, set: SiblingSet, reply: GuestReply, now_us: 
             format!("the reconciler is quarantined on this node: {reason}")
         }
     };
-    Response::Siblings {
-        set,
-        reason: Some(reason),
-        raw: false,
-    }
+    Response::Siblings { set, reason: Some(reason), raw: false }
 }

@@ -42,10 +42,7 @@ impl Timers {
         while line.front().is_some_and(|&(_, slot)| has_ended(slot)) {
             line.pop_front();
         }
-        debug_assert!(
-            line.back().is_none_or(|last| *last < look),
-            "time went back"
-        );
+        debug_assert!(line.back().is_none_or(|last| *last < look), "time went back");
         line.push_back(look);
     }
 
@@ -69,11 +66,7 @@ impl Timers {
         if first.0 > now_ms {
             return None;
         }
-        match self
-            .lines
-            .iter_mut()
-            .find(|line| line.front() == Some(&first))
-        {
+        match self.lines.iter_mut().find(|line| line.front() == Some(&first)) {
             Some(line) => line.pop_front(),
             None => self.others.pop_first(),
         };
@@ -86,9 +79,7 @@ mod tests {
     use super::*;
 
     fn due(timers: &mut Timers, now_ms: u64) -> Vec<u64> {
-        std::iter::from_fn(|| timers.take_due(now_ms))
-            .map(|slot| slot.0)
-            .collect()
+        std::iter::from_fn(|| timers.take_due(now_ms)).map(|slot| slot.0).collect()
     }
 
     #[test]

@@ -49,20 +49,14 @@ impl Items {
             return;
         }
         let key = slot.item.key.clone();
-        let next = self
-            .busy
-            .get_mut(&key)
-            .and_then(|waiting| waiting.pop_front());
+        let next = self.busy.get_mut(&key).and_then(|waiting| waiting.pop_front());
         match next.and_then(|next| self.slots.get_mut(&next).map(|slot| (next, slot))) {
             Some((next, slot)) => {
                 slot.holds_item = true;
                 io.errand(Errand::Resume(next));
             }
             None => {
-                debug_assert!(
-                    next.is_none(),
-                    "whoever leaves takes its place in the queue along"
-                );
+                debug_assert!(next.is_none(), "whoever leaves takes its place in the queue along");
                 self.busy.remove(&key);
             }
         }

@@ -42,9 +42,8 @@ impl Items {
         for group in &mut groups {
             others.extend(group.split_off(n.min(group.len())));
         }
-        let (put, hints_here) = Put::new(&groups, others, w, slot.item.strict, io.me, |node| {
-            io.cluster.is_up(node)
-        });
+        let (put, hints_here) =
+            Put::new(&groups, others, w, slot.item.strict, io.me, |node| io.cluster.is_up(node));
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.put = Some(Box::new(put));
             slot.hints_here = hints_here;
@@ -70,11 +69,7 @@ impl Items {
         let request = StoreRequest::Update {
             partition: slot.item.partition,
             key: slot.item.key.clone(),
-            mutation: Mutation::Write {
-                draft,
-                minting,
-                limits,
-            },
+            mutation: Mutation::Write { draft, minting, limits },
             hints: slot.hints_here.clone(),
         };
         io.store(Job::SlotStore(id), request);
@@ -93,9 +88,7 @@ impl Items {
             return;
         };
         let set = set.clone();
-        slot.result = Some(Response::Written {
-            context: set.context().clone(),
-        });
+        slot.result = Some(Response::Written { context: set.context().clone() });
         remember(io, id, slot, set);
     }
 
@@ -122,9 +115,7 @@ impl Items {
                 self.refuse(io, id, Refusal::KeyReused);
             }
             (Outcome::TooManySiblings(siblings), Stage::Storing) => {
-                let refusal = Refusal::TooManySiblings {
-                    siblings: siblings as u32,
-                };
+                let refusal = Refusal::TooManySiblings { siblings: siblings as u32 };
                 self.refuse(io, id, refusal);
             }
             (Outcome::Replaced, Stage::Swapping { written, row }) => {
@@ -152,11 +143,7 @@ impl Items {
         };
         slot.delta = Some(delta);
         let hints_here = std::mem::take(&mut slot.hints_here);
-        let actions = slot
-            .put
-            .as_deref_mut()
-            .map(Put::on_stored)
-            .unwrap_or_default();
+        let actions = slot.put.as_deref_mut().map(Put::on_stored).unwrap_or_default();
         if !hints_here.is_empty() {
             io.errand(Errand::HintsNoted(hints_here));
         }
@@ -175,13 +162,7 @@ impl Items {
                     let Some(set) = slot.delta.clone() else {
                         continue;
                     };
-                    let write = |id| Message::Write {
-                        id,
-                        partition,
-                        key,
-                        set,
-                        hint_for,
-                    };
+                    let write = |id| Message::Write { id, partition, key, set, hint_for };
                     self.ask(io, node, Asked::Write(id), id, write);
                 }
                 PutAction::HintHere { primary } => {
@@ -201,13 +182,7 @@ impl Items {
                     if slot.answered {
                         continue;
                     }
-                    let wants_item = matches!(
-                        slot.item.ask,
-                        Ask::Put {
-                            representation: true,
-                            ..
-                        }
-                    );
+                    let wants_item = matches!(slot.item.ask, Ask::Put { representation: true, .. });
                     if wants_item || slot.sent_again {
                         self.start_get(io, id);
                     } else if let Some(result) = slot.result.clone() {
@@ -291,10 +266,7 @@ impl Slot {
     /// The versions that the client had seen, according to its request.
     pub(super) fn client(&self) -> Context {
         match &self.item.ask {
-            Ask::Put { client, .. }
-            | Ask::Delete {
-                client: Some(client),
-            } => client.clone(),
+            Ask::Put { client, .. } | Ask::Delete { client: Some(client) } => client.clone(),
             _ => Context::new(),
         }
     }
@@ -316,12 +288,7 @@ impl Slot {
     pub(super) fn draft(&self, io: &Io<'_>) -> Option<Draft> {
         let now_us = io.shared_us();
         match &self.item.ask {
-            Ask::Put {
-                client,
-                value,
-                content_type,
-                ..
-            } => Some(Draft {
+            Ask::Put { client, value, content_type, .. } => Some(Draft {
                 client: client.clone(),
                 value: Some(value.clone()),
                 content_type: content_type.clone(),
@@ -331,9 +298,7 @@ impl Slot {
                 #[cfg(feature = "next-release")]
                 next_release: self.table.definition.next_release.clone(),
             }),
-            Ask::Delete {
-                client: Some(client),
-            } => Some(Draft {
+            Ask::Delete { client: Some(client) } => Some(Draft {
                 client: client.clone(),
                 value: None,
                 content_type: Arc::from(""),
@@ -352,10 +317,7 @@ impl Slot {
     fn token(&self, written: &Written) -> Context {
         let mut context = self.client();
         let Written { dot, delta } = written;
-        for name in [Some(*dot), self.item.once.map(Once::dot)]
-            .into_iter()
-            .flatten()
-        {
+        for name in [Some(*dot), self.item.once.map(Once::dot)].into_iter().flatten() {
             context.add(name, delta.context().newest_of(name.actor));
         }
         if broken(Variant::TokenCoversUnseen) {

@@ -19,30 +19,14 @@ impl Machine {
         self.strict.on_heard(io!(self), from);
         self.notice_liveness();
         match message {
-            Message::Read {
-                id,
-                partition,
-                key,
-                hash_only,
-                once,
-            } => {
+            Message::Read { id, partition, key, hash_only, once } => {
                 // A restore reads nothing.
                 self.desk.budget.on_client();
-                let job = Job::PeerRead {
-                    from,
-                    id,
-                    partition,
-                };
+                let job = Job::PeerRead { from, id, partition };
                 let request = StoreRequest::read(partition, key, once, hash_only);
                 io!(self).store(job, request);
             }
-            Message::Write {
-                id,
-                partition,
-                key,
-                set,
-                hint_for,
-            } => {
+            Message::Write { id, partition, key, set, hint_for } => {
                 self.desk.budget.on_request();
                 peers::on_write(io!(self), (from, id), partition, key, set, hint_for);
             }
@@ -53,8 +37,7 @@ impl Machine {
             }
             Message::WriteAnswer { id, answer } => match self.asked(from, id) {
                 Some(Asked::Write(slot)) => {
-                    self.items
-                        .on_write_answer(io!(self), slot, id, from, answer);
+                    self.items.on_write_answer(io!(self), slot, id, from, answer);
                 }
                 Some(Asked::Hint(delivered)) => {
                     self.hints.on_answer(io!(self), from, delivered, answer);
@@ -64,8 +47,7 @@ impl Machine {
             Message::Forward { id, item } => self.items.on_forwarded(io!(self), from, id, *item),
             Message::ForwardAnswer { id, response } => {
                 if let Some(Asked::Forward(slot)) = self.asked(from, id) {
-                    self.items
-                        .on_forward_answer(io!(self), slot, id, from, *response);
+                    self.items.on_forward_answer(io!(self), slot, id, from, *response);
                 }
             }
             Message::Probe { id } => {
@@ -78,11 +60,7 @@ impl Machine {
             Message::GossipNews(news) => self.on_gossip_message(from, GossipMessage::News(news)),
             Message::FetchModule { digest } => {
                 if let Some(address) = self.cluster.membership.address(from).cloned() {
-                    self.desk.effects.push(Effect::ServeModule {
-                        to: from,
-                        address,
-                        digest,
-                    });
+                    self.desk.effects.push(Effect::ServeModule { to: from, address, digest });
                 }
             }
             Message::Module { digest, bytes } => self.modules.on_bytes(io!(self), digest, bytes),

@@ -43,25 +43,19 @@ impl Machine {
                     self.hints.on_noted(io!(self), &[target]);
                 }
             }
-            Job::PeerRead {
-                from,
-                id,
-                partition,
-            } => peers::on_row(io!(self), (from, id), partition, reply),
-            Job::PeerWrite {
-                from,
-                id,
-                partition,
-                hint_for,
-            } => peers::on_written(io!(self), (from, id), partition, hint_for, reply),
+            Job::PeerRead { from, id, partition } => {
+                peers::on_row(io!(self), (from, id), partition, reply)
+            }
+            Job::PeerWrite { from, id, partition, hint_for } => {
+                peers::on_written(io!(self), (from, id), partition, hint_for, reply)
+            }
             // The next derivation of the trees finds what is still damaged.
             Job::RepairHere | Job::ForgetDamaged | Job::ForgetEnded => {}
             Job::Derive(partition) => {
                 if let Ok(StoreReply::Leaves { leaves, .. }) = &reply {
                     ended_tables::forget(io!(self), partition, leaves);
                     self.reaper.note_tombstones(io!(self), partition, leaves);
-                    self.expired_items
-                        .note_expired(io!(self), partition, leaves);
+                    self.expired_items.note_expired(io!(self), partition, leaves);
                 }
                 self.tree_builder.on_leaves(io!(self), reply);
             }
@@ -114,8 +108,7 @@ impl Machine {
                 self.pages.on_guest(io!(self), number, place, reply);
             }
             Some(Job::ChangeGuest(number, place)) => {
-                self.change_readers
-                    .on_guest(io!(self), number, place, reply);
+                self.change_readers.on_guest(io!(self), number, place, reply);
             }
             Some(Job::StrictGuest(job)) => self.strict.on_guest(io!(self), job, reply),
             _ => debug_assert!(false, "a guest works for a request or a page"),

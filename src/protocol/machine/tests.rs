@@ -76,9 +76,8 @@ impl Alone {
             w: QuorumSize::Count(1),
             ..TableDefinition::default()
         };
-        let (_, effects) = alone
-            .machine
-            .change_catalog(alone.now, |catalog| catalog.set_table("t", definition));
+        let (_, effects) =
+            alone.machine.change_catalog(alone.now, |catalog| catalog.set_table("t", definition));
         alone.carry_out(effects);
         while alone.machine.readiness().is_err() {
             assert!(alone.now.monotonic_ms < 60_000, "it never gets ready");
@@ -122,19 +121,15 @@ impl Alone {
                         self.step(Input::Stored { job, reply });
                     }
                     StoreRequest::Derive { .. } => {
-                        let reply = Ok(StoreReply::Leaves {
-                            leaves: Vec::new(),
-                            done: true,
-                        });
+                        let reply = Ok(StoreReply::Leaves { leaves: Vec::new(), done: true });
                         self.step(Input::Stored { job, reply });
                     }
                     StoreRequest::Strict(request) => {
                         self.asked_for_strict = true;
                         let reply = match request {
-                            StrictRequest::Read { .. } => StrictReply::Item {
-                                item: None,
-                                answer: None,
-                            },
+                            StrictRequest::Read { .. } => {
+                                StrictReply::Item { item: None, answer: None }
+                            }
                             _ => StrictReply::Done,
                         };
                         let reply = Ok(StoreReply::Strict(reply));
@@ -210,13 +205,10 @@ fn a_node_takes_part_in_strict_tables_from_the_first_one_on() {
     let mut alone = Alone::new();
     alone.put(1, 10);
     assert!(!alone.asked_for_strict);
-    let definition = TableDefinition {
-        consistency: Consistency::Strict,
-        ..TableDefinition::default()
-    };
-    let (_, effects) = alone
-        .machine
-        .change_catalog(alone.now, |catalog| catalog.set_table("s", definition));
+    let definition =
+        TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
+    let (_, effects) =
+        alone.machine.change_catalog(alone.now, |catalog| catalog.set_table("s", definition));
     alone.carry_out(effects);
     let item = StrictItem {
         partition: Partition(3),
@@ -230,10 +222,7 @@ fn a_node_takes_part_in_strict_tables_from_the_first_one_on() {
         attempt: None,
         timeout_ms: 5_000,
     };
-    alone.step(Input::Strict {
-        request: RequestId(2),
-        item: Box::new(item),
-    });
+    alone.step(Input::Strict { request: RequestId(2), item: Box::new(item) });
     assert_eq!(alone.machine.unanswered(), 1);
     for _ in 0..1_000 {
         alone.now.monotonic_ms += 10;
@@ -265,10 +254,7 @@ fn module(text: &str) -> ModuleInfo {
 /// Two siblings.
 fn conflict() -> Row {
     let sibling = |counter| {
-        let actor = Actor {
-            node: NodeId::of("a"),
-            epoch: Epoch(counter),
-        };
+        let actor = Actor { node: NodeId::of("a"), epoch: Epoch(counter) };
         let version = Version {
             value: Some(Bytes::from(counter.to_string())),
             content_type: "a/b".into(),
@@ -324,10 +310,7 @@ fn a_request_folds_with_the_digest_that_its_table_had_when_it_began() {
     for text in ["first", "second"] {
         let (job, request) = alone.guests.pop_front().expect("it folds");
         assert_eq!(request.digest, Digest::of(text.as_bytes()));
-        let reply = GuestReply::Done {
-            value: Some(Bytes::from_static(b"folded")),
-            view: None,
-        };
+        let reply = GuestReply::Done { value: Some(Bytes::from_static(b"folded")), view: None };
         let cost = GuestCost::default();
         alone.step(Input::Guest { job, reply, cost });
         let Some((_, Response::Value(answer))) = alone.answers.pop() else {
@@ -381,20 +364,8 @@ fn peer_requests_for_a_nonexistent_partition_do_not_reach_the_store() {
     let key = item.key.clone();
     for message in [
         Message::Forward { id, item },
-        Message::Read {
-            id,
-            partition,
-            key: key.clone(),
-            hash_only: false,
-            once: None,
-        },
-        Message::Write {
-            id,
-            partition,
-            key,
-            set: conflict().set,
-            hint_for: None,
-        },
+        Message::Read { id, partition, key: key.clone(), hash_only: false, once: None },
+        Message::Write { id, partition, key, set: conflict().set, hint_for: None },
     ] {
         let from = NodeId::of("b");
         let effects = alone.machine.step(alone.now, Input::Peer { from, message });
@@ -424,10 +395,7 @@ fn frames_that_would_overflow_are_rejected() {
     };
     let (id, read) = (MessageId(1), read_of(&Alone::new(), Partition(0)));
     for (number, is_valid) in [(1_000, true), (u64::MAX, false)] {
-        let item = Box::new(ItemRequest {
-            timeout_ms: number,
-            ..read.clone()
-        });
+        let item = Box::new(ItemRequest { timeout_ms: number, ..read.clone() });
         assert_eq!(decodes(Message::Forward { id, item }), is_valid);
         // The sender's clock is the third field of a strict message; the others stay empty.
         let bytes = postcard::to_stdvec(&(0, 0, number, [0_u8; 10])).expect("numbers encode");

@@ -145,9 +145,8 @@ impl Machine {
     /// What the machine has counted.
     pub fn counters(&self) -> Counters {
         let (expired_waiting, ended_us) = self.expired_items.backlog();
-        let behind_us = ended_us.map_or(0, |ended_us| {
-            self.shared_us(self.desk.now).saturating_sub(ended_us)
-        });
+        let behind_us =
+            ended_us.map_or(0, |ended_us| self.shared_us(self.desk.now).saturating_sub(ended_us));
         let now_ms = self.desk.now.monotonic_ms;
         let compared_ms_ago = now_ms.saturating_sub(self.desk.counters.compared_ms);
         Counters {

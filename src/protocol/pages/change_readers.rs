@@ -353,10 +353,7 @@ impl ChangeReaders {
             self.on_lost(io, question, node);
         }
         let now_ms = io.now.monotonic_ms;
-        let due = self
-            .by_number
-            .iter()
-            .filter(|(_, reading)| now_ms >= reading.due_ms);
+        let due = self.by_number.iter().filter(|(_, reading)| now_ms >= reading.due_ms);
         let due: Vec<u64> = due.map(|(number, _)| *number).collect();
         for number in due {
             let Some(reading) = self.by_number.get_mut(&number) else {
@@ -419,9 +416,7 @@ impl ChangeReaders {
         // This node's own log can be asked at every tick.
         let pause_ms = if node == io.me { 0 } else { PEEK_MS };
         peek.due_ms = io.now.monotonic_ms + pause_ms;
-        let says = answer
-            .ok()
-            .map(|answer| (answer.reached.log, answer.reached.after));
+        let says = answer.ok().map(|answer| (answer.reached.log, answer.reached.after));
         // With the first answer, something may have changed since a reader's last look.
         if says.is_none() || peek.said != says {
             peek.said = says;
@@ -512,10 +507,7 @@ impl Reading {
                 }),
             }
         }
-        Cursor {
-            since_us: self.since_us,
-            followed,
-        }
+        Cursor { since_us: self.since_us, followed }
     }
 
     /// Makes sure that the first part is read from a live owner of its partitions, if necessary
@@ -578,10 +570,7 @@ impl Reading {
 /// The time, and the version of the layout by which owners are chosen.
 fn now(io: &Io<'_>) -> Seen {
     let ring = io.cluster.reading_ring();
-    Seen {
-        at_us: now_us(io),
-        layout: ring.map_or(0, |ring| ring.layout().version()),
-    }
+    Seen { at_us: now_us(io), layout: ring.map_or(0, |ring| ring.layout().version()) }
 }
 
 fn tell(io: &mut Io<'_>, request: RequestId, changes: Result<Changes, Refusal>) {

@@ -78,10 +78,7 @@ impl Pages {
     /// The shell asks for a page.
     pub fn on_page(&mut self, io: &mut Io<'_>, request: RequestId, ask: PageAsk) {
         let is_full = self.by_number.len() >= MAX_PAGES || self.held_bytes >= MAX_HELD_BYTES;
-        let table = match (
-            io.cluster.table(ask.table),
-            io.cluster.readiness(io.now.monotonic_ms),
-        ) {
+        let table = match (io.cluster.table(ask.table), io.cluster.readiness(io.now.monotonic_ms)) {
             (None, _) => Err(Refusal::NoSuchTable),
             (_, Err(why)) => Err(Refusal::NotReady(why)),
             _ if is_full => Err(Refusal::Overloaded),
@@ -319,12 +316,8 @@ impl Pages {
         let now_ms = io.now.monotonic_ms;
         let is_due =
             |(_, making): &(&u64, &Making)| now_ms >= making.hedge_ms.min(making.deadline_ms);
-        let due: Vec<u64> = self
-            .by_number
-            .iter()
-            .filter(is_due)
-            .map(|(number, _)| *number)
-            .collect();
+        let due: Vec<u64> =
+            self.by_number.iter().filter(is_due).map(|(number, _)| *number).collect();
         for number in due {
             let Some(making) = self.by_number.get_mut(&number) else {
                 continue;

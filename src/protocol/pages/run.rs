@@ -114,20 +114,12 @@ impl Run {
         // asked.
         owners.sort_by_key(|owner| (owner.node != me, !is_up(owner.node)));
         owners.extend(stand_ins.map(|node| owner(node, false)));
-        Run {
-            owners,
-            r,
-            spare: 0,
-            brief: false,
-        }
+        Run { owners, r, spare: 0, brief: false }
     }
 
     /// The same run for a page that needs only the hashes of states.
     pub fn of_states(self) -> Self {
-        Run {
-            brief: true,
-            ..self
-        }
+        Run { brief: true, ..self }
     }
 
     /// The nodes to ask next, and whether hashes are enough from each.

@@ -39,11 +39,7 @@ impl Showing {
         let written_at_us = set.newest_us();
         let expired = table.has_ended(&set, io.shared_us());
         let shown = match raw {
-            true => Shown::Told(Response::Siblings {
-                set,
-                reason: None,
-                raw,
-            }),
+            true => Shown::Told(Response::Siblings { set, reason: None, raw }),
             false => show(table, &key, set, state, io.shared_us()),
         };
         let response = match shown {
@@ -54,13 +50,7 @@ impl Showing {
                 Response::Absent { context: None }
             }
         };
-        self.shown.push(PageItem {
-            key,
-            written_at_us,
-            state,
-            response,
-            expired,
-        });
+        self.shown.push(PageItem { key, written_at_us, state, response, expired });
     }
 
     /// Has the next items folded, and returns whether all are. `job` makes the job that waits for
@@ -89,8 +79,7 @@ impl Showing {
     /// The time is over: items that are not folded are shown as they are.
     pub fn give_up(&mut self, io: &Io<'_>, table: &Table) {
         let waiting = std::mem::take(&mut self.to_fold).into_iter();
-        self.folding
-            .extend(waiting.map(|(place, set, _)| (place, set)));
+        self.folding.extend(waiting.map(|(place, set, _)| (place, set)));
         for place in self.folding.keys().copied().collect::<Vec<_>>() {
             let late = "the reconciler did not answer in time".to_owned();
             self.on_guest(io, table, place, GuestReply::Failed(late));

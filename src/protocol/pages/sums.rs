@@ -45,11 +45,7 @@ impl SumReaders {
         let class = io.cluster.class_of(ask.table);
         let preference = io.cluster.reading_ring().map_or(&[][..], |ring| {
             let is_there = ask.partition.0 < ring.layout().partitions();
-            if is_there {
-                ring.preference(ask.partition)
-            } else {
-                &[]
-            }
+            if is_there { ring.preference(ask.partition) } else { &[] }
         });
         let owners = &preference[..preference.len().min(usize::from(class))];
         let is_fit = owners.contains(&io.me) && io.cluster.is_filled(ask.partition);
@@ -125,10 +121,7 @@ impl SumReaders {
     /// Gives up on questions that take too long.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        let late = self
-            .0
-            .iter()
-            .filter(|(_, making)| now_ms >= making.deadline_ms);
+        let late = self.0.iter().filter(|(_, making)| now_ms >= making.deadline_ms);
         let late: Vec<u64> = late.map(|(number, _)| *number).collect();
         for number in late {
             self.on_lost(io, number);
@@ -139,13 +132,7 @@ impl SumReaders {
         if self.0.get(&number).is_none_or(|making| making.open > 0) {
             return;
         }
-        if let Some(Making {
-            request,
-            sums,
-            unsure,
-            ..
-        }) = self.0.remove(&number)
-        {
+        if let Some(Making { request, sums, unsure, .. }) = self.0.remove(&number) {
             tell(io, request, Ok(Sums { sums, unsure }));
         }
     }
@@ -173,12 +160,7 @@ mod tests {
     fn who_has_no_trees_says_so() {
         let (mut alone, mut summing) = (Alone::new(), SumReaders::default());
         let trees = Trees::default();
-        let ask = SumsAsk {
-            table: TableId(1),
-            partition: Partition(0),
-            r: 1,
-            timeout_ms: 100,
-        };
+        let ask = SumsAsk { table: TableId(1), partition: Partition(0), r: 1, timeout_ms: 100 };
         summing.on_sums(&mut alone.io(), &trees, RequestId(1), &ask);
         assert!(matches!(told(&mut alone), Err(Refusal::NotReady(_))));
     }
@@ -221,10 +203,7 @@ mod tests {
         };
         trees.on_change(&change, 3);
         let after = trees.buckets(Partition(0), 3).expect("known");
-        let differing = before
-            .iter()
-            .zip(&after)
-            .filter(|(one, other)| one != other);
+        let differing = before.iter().zip(&after).filter(|(one, other)| one != other);
         assert_eq!(differing.count(), 1);
     }
 }

@@ -10,22 +10,15 @@ fn put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (Put, Vec<NodeId>) {
     let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
     let (primaries, others) = preference.split_at(3);
     let groups = [primaries.to_vec()];
-    Put::new(&groups, others.to_vec(), w, strict, NodeId(1), |node| {
-        !down.contains(&node.0)
-    })
+    Put::new(&groups, others.to_vec(), w, strict, NodeId(1), |node| !down.contains(&node.0))
 }
 
 fn store(node: u64, hint_for: Option<u64>) -> PutAction {
-    PutAction::Store {
-        node: NodeId(node),
-        hint_for: hint_for.map(NodeId),
-    }
+    PutAction::Store { node: NodeId(node), hint_for: hint_for.map(NodeId) }
 }
 
 fn hint(primary: u64) -> PutAction {
-    PutAction::HintHere {
-        primary: NodeId(primary),
-    }
+    PutAction::HintHere { primary: NodeId(primary) }
 }
 
 #[test]
@@ -200,11 +193,7 @@ impl Book {
                     counted.push(node);
                 }
             }
-            let need = if number == 0 {
-                self.w
-            } else {
-                self.w.min(group.len())
-            };
+            let need = if number == 0 { self.w } else { self.w.min(group.len()) };
             counted.len() >= need
         })
     }

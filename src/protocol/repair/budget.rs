@@ -244,10 +244,7 @@ mod tests {
     use super::*;
 
     fn took(now_ms: u64, ms: u64) -> Took {
-        Took {
-            begun_ms: now_ms - ms,
-            now_ms,
-        }
+        Took { begun_ms: now_ms - ms, now_ms }
     }
 
     /// The budget of a node to which clients send requests without a pause.
@@ -397,10 +394,7 @@ mod tests {
         budget.begin(Chore::TreeBuilder, 2_000_000);
         assert!(budget.may_begin(Chore::Sweeping, 2_000_010), "{budget:?}");
         budget.begin(Chore::Sweeping, 2_000_010);
-        assert!(
-            !budget.may_begin(Chore::TreeBuilder, 2_000_100),
-            "{budget:?}"
-        );
+        assert!(!budget.may_begin(Chore::TreeBuilder, 2_000_100), "{budget:?}");
     }
 
     #[test]

@@ -131,10 +131,7 @@ impl ChangeLog {
         let changes = self.changes.get(&table).copied().unwrap_or_default();
         let answer = Ok(Stretch {
             rows: Vec::new(),
-            reached: Reached {
-                log: io.incarnation,
-                after: vec![changes],
-            },
+            reached: Reached { log: io.incarnation, after: vec![changes] },
             done: true,
         });
         io.answer::<Question>(asker, answer);

@@ -15,18 +15,11 @@ use super::super::siblings::StateHash;
 /// Forgets those of the derived leaves that belong to deleted tables.
 pub(crate) fn forget(io: &mut Io<'_>, partition: Partition, leaves: &[Leaf]) {
     let cluster = io.cluster;
-    let ended = leaves
-        .iter()
-        .filter(|leaf| cluster.is_ended(leaf.key.table()));
-    let items: Vec<(ItemKey, StateHash)> = ended
-        .filter_map(|leaf| Some((leaf.key.clone(), leaf.hash?)))
-        .collect();
+    let ended = leaves.iter().filter(|leaf| cluster.is_ended(leaf.key.table()));
+    let items: Vec<(ItemKey, StateHash)> =
+        ended.filter_map(|leaf| Some((leaf.key.clone(), leaf.hash?))).collect();
     if !items.is_empty() {
-        let request = StoreRequest::Forget {
-            partition,
-            items,
-            hints: true,
-        };
+        let request = StoreRequest::Forget { partition, items, hints: true };
         io.store(Job::ForgetEnded, request);
     }
 }
@@ -40,11 +33,7 @@ mod tests {
     #[test]
     fn rows_go_with_their_table_and_those_of_unknown_tables_stay() {
         let mut alone = Alone::new();
-        let tables = [
-            TableId::of("t", 1),
-            TableId::of("t", 2),
-            TableId::of("unknown", 1),
-        ];
+        let tables = [TableId::of("t", 1), TableId::of("t", 2), TableId::of("unknown", 1)];
         let leaves = tables.map(|table| Leaf {
             key: ItemKey::new(table, b"k", None),
             hash: Some(StateHash([7; 16])),

@@ -176,11 +176,7 @@ impl ExpiredItems {
         {
             self.wait(io, partition, &key, ends_us);
         }
-        if self
-            .batch
-            .as_ref()
-            .is_some_and(|batch| now_ms >= batch.due_ms)
-        {
+        if self.batch.as_ref().is_some_and(|batch| now_ms >= batch.due_ms) {
             self.close(io);
         }
         self.begin(io);
@@ -196,14 +192,9 @@ impl ExpiredItems {
     /// Takes the items of the next partition that is due, if there is one.
     fn take_next(&mut self, io: &Io<'_>) -> Option<(Partition, Class, BTreeMap<ItemKey, u64>)> {
         let now_ms = io.now.monotonic_ms;
-        let due = self
-            .waiting
-            .iter_mut()
-            .filter(|(_, of)| of.due_ms <= now_ms);
+        let due = self.waiting.iter_mut().filter(|(_, of)| of.due_ms <= now_ms);
         let (&partition, group) = due.min_by_key(|(_, group)| group.due_ms)?;
-        let class = io
-            .cluster
-            .class_of(group.items.first_key_value()?.0.table());
+        let class = io.cluster.class_of(group.items.first_key_value()?.0.table());
         let mut taken = BTreeMap::new();
         while taken.len() < BATCH_ITEMS
             && let Some(next) = group.items.first_entry()
@@ -254,11 +245,7 @@ impl ExpiredItems {
             due_ms: now_ms + ANSWER_TIMEOUT_MS,
         });
         io.budget.begin(Chore::Reaper, now_ms);
-        let request = StoreRequest::ReadMany {
-            partition,
-            keys,
-            max_bytes: MAX_BATCH_BYTES,
-        };
+        let request = StoreRequest::ReadMany { partition, keys, max_bytes: MAX_BATCH_BYTES };
         io.store(Job::Expiring(number), request);
     }
 
@@ -295,12 +282,8 @@ impl ExpiredItems {
             group.items.append(&mut unread);
             self.count += group.items.len() - before;
         }
-        let took = Took {
-            begun_ms: batch.begun_ms,
-            now_ms: io.now.monotonic_ms,
-        };
-        io.budget
-            .on_done(Chore::Reaper, rows.len(), bytes_of(&rows), took);
+        let took = Took { begun_ms: batch.begun_ms, now_ms: io.now.monotonic_ms };
+        io.budget.on_done(Chore::Reaper, rows.len(), bytes_of(&rows), took);
         for (key, set) in rows {
             if io.cluster.has_ended(&key, &set, now_us) && set.has_versions() {
                 // This node's own vote, by its own clock.
@@ -314,14 +297,8 @@ impl ExpiredItems {
             self.batch = None;
             return;
         }
-        let items = batch
-            .items
-            .iter()
-            .map(|(key, hash, _)| (key.clone(), *hash));
-        let ask = Ask::Ended {
-            partition: batch.partition,
-            items: items.collect(),
-        };
+        let items = batch.items.iter().map(|(key, hash, _)| (key.clone(), *hash));
+        let ask = Ask::Ended { partition: batch.partition, items: items.collect() };
         let others = batch.owners.iter().copied();
         let others = others.filter(|node| *node != io.me && io.cluster.is_up(*node));
         batch.awaited = others.collect();
@@ -384,10 +361,7 @@ impl ExpiredItems {
                 io.counters.expired_removed += rows.len() as u64;
                 batch.is_order = true;
                 batch.due_ms = io.now.monotonic_ms + ANSWER_TIMEOUT_MS;
-                let order = Ask::Give {
-                    partition: batch.partition,
-                    rows,
-                };
+                let order = Ask::Give { partition: batch.partition, rows };
                 // The owners that are away get the result when trees are compared.
                 let owners = batch.owners.iter().copied();
                 let there = owners.filter(|node| *node == io.me || io.cluster.is_up(*node));

@@ -43,8 +43,7 @@ impl Hints {
 
     /// For how long this node has held hints without a break, in milliseconds.
     pub fn waiting_ms(&self, now: Now) -> u64 {
-        self.since_ms
-            .map_or(0, |since_ms| now.monotonic_ms.saturating_sub(since_ms))
+        self.since_ms.map_or(0, |since_ms| now.monotonic_ms.saturating_sub(since_ms))
     }
 
     /// The store has new hints for these nodes.
@@ -122,10 +121,7 @@ impl Hints {
         self.is_due = !due.is_empty() && due.len() == most;
         for target in due {
             io.budget.begin(Chore::Hinting, now_ms);
-            let request = StoreRequest::Hints {
-                target,
-                limit: HINT_BATCH,
-            };
+            let request = StoreRequest::Hints { target, limit: HINT_BATCH };
             io.store(Job::HintBatch(target), request);
         }
     }
@@ -144,20 +140,10 @@ impl Hints {
         }
         let gone = self.deliveries.on_loaded(target, &hints);
         self.forget(io, gone);
-        for Hint {
-            id: hint,
-            partition,
-            key,
-            row,
-        } in hints
-        {
+        for Hint { id: hint, partition, key, row } in hints {
             let Some(row) = row else { continue };
-            let delivered = Delivered {
-                id: hint,
-                partition,
-                key: key.clone(),
-                hash: Some(row.set.hash()),
-            };
+            let delivered =
+                Delivered { id: hint, partition, key: key.clone(), hash: Some(row.set.hash()) };
             if broken(Variant::HintDroppedEarly) {
                 self.forget(io, vec![delivered.clone()]);
             }
@@ -209,13 +195,7 @@ impl Hints {
     /// row goes with the last hint.
     fn forget(&mut self, io: &mut Io<'_>, delivered: Vec<Delivered>) {
         let mut by_file = BTreeMap::<u32, Vec<_>>::new();
-        for Delivered {
-            id,
-            partition,
-            key,
-            hash,
-        } in delivered
-        {
+        for Delivered { id, partition, key, hash } in delivered {
             let cluster = io.cluster;
             // The row stays if its table or the ring is not known.
             let is_stray = !cluster.writing_rings().is_empty()

@@ -82,13 +82,8 @@ impl Intake {
     ) {
         io.counters.rows_received += rows.len() as u64;
         let since_ms = io.now.monotonic_ms;
-        let brought = rows.into_iter().map(|(key, set)| Brought {
-            by,
-            partition,
-            key,
-            set,
-            since_ms,
-        });
+        let brought =
+            rows.into_iter().map(|(key, set)| Brought { by, partition, key, set, since_ms });
         self.waiting.extend(brought);
         self.tick(io);
     }
@@ -135,10 +130,7 @@ impl Intake {
         debug_assert!(self.storing > 0, "every row is told of once");
         self.storing = self.storing.saturating_sub(1);
         if self.storing == 0 {
-            let took = Took {
-                begun_ms: self.begun_ms,
-                now_ms: io.now.monotonic_ms,
-            };
+            let took = Took { begun_ms: self.begun_ms, now_ms: io.now.monotonic_ms };
             let (given, bytes) = (self.given, self.given_bytes);
             io.budget.on_done(Chore::TakingIn, given, bytes, took);
         }
@@ -149,10 +141,7 @@ impl Intake {
 
 /// Joins a whole row of a peer into this node's row, or replaces a damaged one.
 fn mend(io: &mut Io<'_>, row: Brought) {
-    let mutation = Mutation::Mend {
-        set: row.set,
-        max_actors: io.cluster.max_actors(&row.key),
-    };
+    let mutation = Mutation::Mend { set: row.set, max_actors: io.cluster.max_actors(&row.key) };
     let request = StoreRequest::Update {
         partition: row.partition,
         key: row.key,
@@ -182,10 +171,7 @@ mod tests {
             let key = format!("brought{number}");
             let node = NodeId::of("b");
             let epoch = Epoch(7);
-            let dot = Dot {
-                actor: Actor { node, epoch },
-                counter: number as u64 + 1,
-            };
+            let dot = Dot { actor: Actor { node, epoch }, counter: number as u64 + 1 };
             let version = Version {
                 value: Some(Bytes::from(vec![0; value_bytes])),
                 content_type: "a/b".into(),
@@ -237,10 +223,7 @@ mod tests {
         let began_ms = alone.desk.now.monotonic_ms;
         let mut steps = Vec::new();
         while !intake.is_at_rest() {
-            assert!(
-                alone.desk.now.monotonic_ms < began_ms + 10_000,
-                "it never ends"
-            );
+            assert!(alone.desk.now.monotonic_ms < began_ms + 10_000, "it never ends");
             alone.desk.budget.on_request();
             alone.wait(5);
             intake.tick(&mut alone.io());
@@ -296,10 +279,7 @@ mod tests {
     fn what_a_session_brought_is_forgotten_with_it() {
         let (mut alone, mut intake) = (Alone::new(), Intake::default());
         alone.press();
-        let (over, other) = (
-            Bringer::Session(SessionId(1)),
-            Bringer::Session(SessionId(2)),
-        );
+        let (over, other) = (Bringer::Session(SessionId(1)), Bringer::Session(SessionId(2)));
         intake.take_in(&mut alone.io(), other, Partition(1), rows(10));
         intake.take_in(&mut alone.io(), over, Partition(1), rows(10));
         intake.forget(over);

@@ -69,9 +69,7 @@ impl Looks {
         gone.sort_unstable();
         for cohort in cohorts.iter_mut() {
             let before = cohort.states.len();
-            cohort
-                .states
-                .retain(|state| gone.binary_search(state).is_err());
+            cohort.states.retain(|state| gone.binary_search(state).is_err());
             self.count -= before - cohort.states.len();
         }
         cohorts.retain(|cohort| !cohort.states.is_empty());
@@ -134,11 +132,7 @@ mod tests {
 
     #[test]
     fn looks_are_remembered_until_they_are_forgotten() {
-        let look = |agreed, first_ms, last_ms| Look {
-            agreed,
-            first_ms,
-            last_ms,
-        };
+        let look = |agreed, first_ms, last_ms| Look { agreed, first_ms, last_ms };
         let mut looks = Looks::default();
         let (here, there) = (Partition(1), Partition(2));
         looks.note(here, look(1, 100, 100), states(&[1, 2, 3]));

@@ -173,10 +173,7 @@ impl Reaper {
             partition,
             agreed: (0..items.len() as u32).collect(),
             items: items.clone(),
-            look: Look {
-                agreed: if by_time { LOOKS } else { look.agreed },
-                ..look
-            },
+            look: Look { agreed: if by_time { LOOKS } else { look.agreed }, ..look },
             awaited: members.clone(),
             owners,
             order: false,
@@ -210,9 +207,7 @@ impl Reaper {
                     return;
                 }
                 if ballot.owners.contains(&from) {
-                    ballot
-                        .agreed
-                        .retain(|place| same.binary_search(place).is_ok());
+                    ballot.agreed.retain(|place| same.binary_search(place).is_ok());
                 }
                 if ballot.awaited.is_empty() {
                     self.close(io);
@@ -282,10 +277,7 @@ impl Reaper {
             due_ms: now_ms + ANSWER_TIMEOUT_MS,
             ..ballot
         });
-        let order = Ask::Reap {
-            partition,
-            items: settled,
-        };
+        let order = Ask::Reap { partition, items: settled };
         ask_voters(io, number, voters, &order);
     }
 }

@@ -35,12 +35,7 @@ struct Task {
 
 impl Task {
     fn new(layout: bool, since_ms: u64) -> Self {
-        Task {
-            asked: false,
-            not_before_ms: 0,
-            layout,
-            since_ms,
-        }
+        Task { asked: false, not_before_ms: 0, layout, since_ms }
     }
 }
 
@@ -78,17 +73,11 @@ impl Refill {
     pub fn transfers(&self) -> Vec<Transfer> {
         let open = |peer: NodeId| {
             let tasks = self.tasks.iter();
-            tasks
-                .filter(|(difference, task)| task.layout && difference.peer == peer)
-                .count() as u64
+            tasks.filter(|(difference, task)| task.layout && difference.peer == peer).count() as u64
         };
         self.totals
             .iter()
-            .map(|(&from, &total)| Transfer {
-                from,
-                done: total.saturating_sub(open(from)),
-                total,
-            })
+            .map(|(&from, &total)| Transfer { from, done: total.saturating_sub(open(from)), total })
             .collect()
     }
 
@@ -150,10 +139,7 @@ impl Refill {
         }
         if !given_up.is_empty() && cluster.only_ring().is_some() {
             io.counters.rows_given_up += given_up.len() as u64;
-            let request = StoreRequest::ForgetDamaged {
-                partition,
-                keys: given_up,
-            };
+            let request = StoreRequest::ForgetDamaged { partition, keys: given_up };
             io.store(Job::ForgetDamaged, request);
         }
     }
@@ -196,10 +182,7 @@ impl Refill {
         self.totals.clear();
         self.has_changed = true;
         let layout = io.cluster.ring()?.layout();
-        (layout.version() == version).then(|| Filled {
-            version,
-            digest: layout.digest(),
-        })
+        (layout.version() == version).then(|| Filled { version, digest: layout.digest() })
     }
 
     /// Finds out which partitions a layout needs filled, and from which peers.
@@ -259,12 +242,8 @@ impl Refill {
             let removed = cluster.membership.is_removed(difference.peer);
             removed || task.layout && !cluster.is_up(difference.peer)
         };
-        let dead: Vec<Difference> = self
-            .tasks
-            .iter()
-            .filter(is_dead)
-            .map(|(difference, _)| *difference)
-            .collect();
+        let dead: Vec<Difference> =
+            self.tasks.iter().filter(is_dead).map(|(difference, _)| *difference).collect();
         for difference in dead {
             let sources = owners(reading, difference.partition, difference.class);
             let filled = cluster.membership.is_filled();

@@ -111,8 +111,7 @@ impl Exchange {
         let nodes = ring.layout().nodes();
         debug_assert!(nodes.is_sorted());
         let peers = &nodes[nodes.partition_point(|node| *node <= io.me)..];
-        self.rounds
-            .retain(|node, _| peers.binary_search(node).is_ok());
+        self.rounds.retain(|node, _| peers.binary_search(node).is_ok());
         for &peer in peers {
             // A random delay keeps nodes that started together from asking all at once.
             let dice = &mut io.dice;
@@ -150,11 +149,7 @@ impl Exchange {
         let width = trees.width();
         let root = |&(partition, class): &(Partition, Class)| {
             let (sum, _) = trees.root(partition, class)?;
-            Some(Root {
-                partition,
-                class,
-                sum,
-            })
+            Some(Root { partition, class, sum })
         };
         let roots: Vec<Root> = of.iter().filter_map(root).collect();
         let due_ms = io.now.monotonic_ms + ROOTS_TIMEOUT_MS;
@@ -163,19 +158,12 @@ impl Exchange {
             let reached = trees.reached(roots.iter().map(|root| root.partition));
             let asked = AskedRoots {
                 peer,
-                roots: roots
-                    .iter()
-                    .map(|root| (root.partition, root.class))
-                    .collect(),
+                roots: roots.iter().map(|root| (root.partition, root.class)).collect(),
                 reached: reached.clone(),
                 due_ms,
                 fills,
             };
-            let ask = Ask::Roots {
-                width,
-                roots: roots.to_vec(),
-                reached,
-            };
+            let ask = Ask::Roots { width, roots: roots.to_vec(), reached };
             let id = io.question(peer, Asker::Roots, ask);
             self.roots.insert(id, asked);
         }
@@ -202,9 +190,9 @@ impl Exchange {
             let compared = match verdict {
                 RootVerdict::Same => Some(Some(io.now.monotonic_ms)),
                 RootVerdict::Unknown => Some(None),
-                RootVerdict::Differs { items } => self
-                    .wait(io, difference, items, asked.fills)
-                    .then_some(None),
+                RootVerdict::Differs { items } => {
+                    self.wait(io, difference, items, asked.fills).then_some(None)
+                }
             };
             if let Some(begun_ms) = compared.filter(|_| asked.fills) {
                 io.errand(Errand::Compared(difference, begun_ms));
@@ -273,11 +261,7 @@ impl Exchange {
             }
             let id = SessionId(io.next_id());
             let session = Session::new(difference, trees, items, now_ms);
-            let running = Running {
-                session,
-                storing: 0,
-                failed: false,
-            };
+            let running = Running { session, storing: 0, failed: false };
             self.sessions.insert(id, running);
             io.counters.sessions_begun += 1;
             self.with_session(io, id, |running| running.session.on_tick(trees, now_ms));
@@ -297,9 +281,7 @@ impl Exchange {
         let Some(action) = step(running) else {
             return;
         };
-        let Difference {
-            peer, partition, ..
-        } = running.session.about;
+        let Difference { peer, partition, .. } = running.session.about;
         match action {
             Action::Rest => {}
             Action::Ask(ask) => {

@@ -188,10 +188,7 @@ impl Sweep {
         let Some((stage, due_ms)) = work.map(|work| (work.stage, work.due_ms)) else {
             return;
         };
-        let took = Took {
-            begun_ms: due_ms - ANSWER_TIMEOUT_MS,
-            now_ms: io.now.monotonic_ms,
-        };
+        let took = Took { begun_ms: due_ms - ANSWER_TIMEOUT_MS, now_ms: io.now.monotonic_ms };
         let (items, bytes) = match &reply {
             Ok(reply) => reply.extent(),
             Err(_) => (0, 0),
@@ -249,8 +246,7 @@ impl Sweep {
         match rows.last() {
             Some((last, _)) if !done => {
                 let read = work.lacking.iter().position(|key| key == last);
-                work.lacking
-                    .drain(..read.map_or(work.lacking.len(), |at| at + 1));
+                work.lacking.drain(..read.map_or(work.lacking.len(), |at| at + 1));
             }
             _ => work.lacking.clear(),
         }
@@ -307,11 +303,7 @@ impl Sweep {
             }
             // Every owner holds all of these items.
             None => {
-                let request = StoreRequest::Forget {
-                    partition,
-                    items,
-                    hints: true,
-                };
+                let request = StoreRequest::Forget { partition, items, hints: true };
                 io.store(Job::Sweep(step), request);
             }
         }

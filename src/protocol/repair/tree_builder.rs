@@ -90,10 +90,7 @@ impl TreeBuilder {
 
     /// The store has the leaves.
     pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: Stored) {
-        let took = Took {
-            begun_ms: self.begun_ms,
-            now_ms: io.now.monotonic_ms,
-        };
+        let took = Took { begun_ms: self.begun_ms, now_ms: io.now.monotonic_ms };
         let (leaves, done) = match reply {
             Ok(StoreReply::Leaves { leaves, done }) => (leaves, done),
             Ok(other) => unreachable!("leaves were asked for, not {other:?}"),

@@ -116,12 +116,7 @@ fn same(items: &[(ItemKey, StateHash)], leaves: &[Leaf]) -> Vec<u32> {
             .binary_search_by(|leaf| leaf.key.cmp(key))
             .is_ok_and(|place| leaves[place].hash == Some(*hash))
     };
-    items
-        .iter()
-        .zip(0u32..)
-        .filter(|(item, _)| holds(item))
-        .map(|(_, place)| place)
-        .collect()
+    items.iter().zip(0u32..).filter(|(item, _)| holds(item)).map(|(_, place)| place).collect()
 }
 
 /// The questions in hand.
@@ -140,11 +135,7 @@ pub(crate) struct PeerRequests {
 impl PeerRequests {
     /// The state of a node that starts.
     pub fn new(now_ms: u64) -> Self {
-        PeerRequests {
-            awake_since_ms: now_ms,
-            ticked_ms: now_ms,
-            ..PeerRequests::default()
-        }
+        PeerRequests { awake_since_ms: now_ms, ticked_ms: now_ms, ..PeerRequests::default() }
     }
 
     /// How many questions are in hand, without scans for pages.
@@ -177,20 +168,11 @@ impl PeerRequests {
         let not_ready = |why: &str| Err(Refusal::NotReady(why.to_owned()));
         let is_full = self.len() >= MAX_ANSWERING && asker.0 != io.me;
         match ask {
-            Ask::Roots {
-                width,
-                roots,
-                reached,
-            } => {
+            Ask::Roots { width, roots, reached } => {
                 let answer = changes::compare_roots(io, trees, width, &roots, reached);
                 reply(io, asker, Ok(answer));
             }
-            Ask::Branches {
-                partition,
-                class,
-                level,
-                nodes,
-            } => {
+            Ask::Branches { partition, class, level, nodes } => {
                 let differing =
                     exchange::differing_children(trees, partition, class, level, &nodes);
                 let answer = match differing {
@@ -203,31 +185,12 @@ impl PeerRequests {
                 reply(io, asker, not_ready("its trees have another width"));
             }
             _ if is_full => reply(io, asker, Err(Refusal::Overloaded)),
-            Ask::Compare {
-                partition,
-                class,
-                width,
-                buckets,
-                leaves: theirs,
-            } => {
-                let request = StoreRequest::Leaves {
-                    partition,
-                    buckets,
-                    width,
-                    limit: MAX_LEAVES,
-                };
-                let what = What::Compare {
-                    class,
-                    partition,
-                    theirs,
-                };
+            Ask::Compare { partition, class, width, buckets, leaves: theirs } => {
+                let request = StoreRequest::Leaves { partition, buckets, width, limit: MAX_LEAVES };
+                let what = What::Compare { class, partition, theirs };
                 self.defer(io, asker, what, request);
             }
-            Ask::Pull {
-                partition,
-                class,
-                after,
-            } => {
+            Ask::Pull { partition, class, after } => {
                 let max_bytes = io.budget.batch_bytes();
                 let scan = Scan::after(after.as_ref(), MAX_BATCH_ROWS, max_bytes);
                 let request = StoreRequest::Scan { partition, scan };
@@ -238,24 +201,14 @@ impl PeerRequests {
                 let request = leaves_of(trees, partition, &items);
                 self.look_up(io, asker, What::Holds { items }, request);
             }
-            Ask::Vote {
-                partition,
-                class,
-                layout,
-                aged_ms,
-                items,
-            } => {
+            Ask::Vote { partition, class, layout, aged_ms, items } => {
                 let may_vote = self.may_vote(io, trees, partition, class, layout, aged_ms);
                 // The first vote only asks whether all owners hold the same.
                 let old_ms = io.now.monotonic_ms.saturating_sub(io.upkeep.reap_after_ms);
                 let old_ms = (aged_ms > 0).then_some(old_ms);
                 match may_vote.filter(|_| !is_unsettled(partition, old_ms)) {
                     Some(is_owner) => {
-                        let what = What::VoteHints {
-                            partition,
-                            items,
-                            is_owner,
-                        };
+                        let what = What::VoteHints { partition, items, is_owner };
                         let request = StoreRequest::CountHintsOf { partition };
                         self.look_up(io, asker, what, request);
                     }
@@ -263,11 +216,7 @@ impl PeerRequests {
                 }
             }
             Ask::Reap { partition, items } => {
-                let request = StoreRequest::Forget {
-                    partition,
-                    items,
-                    hints: false,
-                };
+                let request = StoreRequest::Forget { partition, items, hints: false };
                 self.look_up(io, asker, What::Reap, request);
             }
             Ask::Ended { partition, items } => {
@@ -278,12 +227,7 @@ impl PeerRequests {
             Ask::Survey { partition, .. } if !io.cluster.is_filled(partition) => {
                 reply(io, asker, not_ready("it does not hold its data yet"));
             }
-            Ask::Survey {
-                table,
-                partition,
-                after,
-                singles,
-            } => {
+            Ask::Survey { table, partition, after, singles } => {
                 let after = after.or_else(|| ItemKey::before_table(table));
                 let scan = Scan::after(after.as_ref(), MAX_BATCH_ROWS, MAX_BATCH_BYTES);
                 let request = StoreRequest::Scan { partition, scan };
@@ -327,10 +271,7 @@ impl PeerRequests {
         if rows.is_empty() {
             return reply(io, asker, Ok(Answer::Given));
         }
-        let what = What::Give {
-            left: rows.len(),
-            failed: None,
-        };
+        let what = What::Give { left: rows.len(), failed: None };
         let number = self.keep(io, asker, what);
         io.errand(Errand::TakeIn(Bringer::Question(number), partition, rows));
     }
@@ -363,11 +304,7 @@ impl PeerRequests {
 
     fn keep(&mut self, io: &mut Io<'_>, asker: Asker, what: What) -> u64 {
         let number = io.next_id();
-        let question = Question {
-            asker,
-            what,
-            begun_ms: io.now.monotonic_ms,
-        };
+        let question = Question { asker, what, begun_ms: io.now.monotonic_ms };
         self.questions.insert(number, question);
         number
     }
@@ -404,11 +341,7 @@ impl PeerRequests {
         let Some(question) = self.questions.remove(&number) else {
             return;
         };
-        let Question {
-            asker,
-            what,
-            begun_ms,
-        } = question;
+        let Question { asker, what, begun_ms } = question;
         if let Some(chore) = what.chore() {
             let now_ms = io.now.monotonic_ms;
             let (items, bytes) = stored.as_ref().map_or((0, 0), StoreReply::extent);
@@ -430,14 +363,7 @@ impl PeerRequests {
             Err(error) => return reply(io, asker, Err(refusal(error))),
         };
         let answer = match (what, stored) {
-            (
-                What::Compare {
-                    class,
-                    partition,
-                    theirs,
-                },
-                StoreReply::Leaves { leaves, done },
-            ) => {
+            (What::Compare { class, partition, theirs }, StoreReply::Leaves { leaves, done }) => {
                 let mine: Vec<(ItemKey, StateHash)> = leaves
                     .into_iter()
                     .filter(|leaf| cluster.class_of(leaf.key.table()) == class)
@@ -453,11 +379,7 @@ impl PeerRequests {
                     };
                     return self.look_up(io, asker, What::Compared { wants, more }, request);
                 }
-                Answer::Compared {
-                    wants,
-                    rows: Vec::new(),
-                    more,
-                }
+                Answer::Compared { wants, rows: Vec::new(), more }
             }
             (What::Compared { wants, more }, StoreReply::Rows { rows, done }) => {
                 io.counters.rows_given += rows.len() as u64;
@@ -479,14 +401,7 @@ impl PeerRequests {
                 Answer::Lacking(lacking)
             }
             (What::VoteHints { .. }, StoreReply::Count(1..)) => vote(false, Vec::new()),
-            (
-                What::VoteHints {
-                    partition,
-                    items,
-                    is_owner: true,
-                },
-                StoreReply::Count(0),
-            ) => {
+            (What::VoteHints { partition, items, is_owner: true }, StoreReply::Count(0)) => {
                 let request = rows_of(partition, &items);
                 return self.look_up(io, asker, What::VoteRows { items }, request);
             }
@@ -524,10 +439,7 @@ fn held(
         set.is_some_and(|set| is_wanted(key, set) && set.hash() == *hash)
     };
     let places = items.iter().zip(0u32..);
-    places
-        .filter(|(item, _)| is_held(item))
-        .map(|(_, place)| place)
-        .collect()
+    places.filter(|(item, _)| is_held(item)).map(|(_, place)| place).collect()
 }
 
 /// The request for the rows of these items.
@@ -542,10 +454,8 @@ fn rows_of(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest
 /// The request for the leaves of at least these items.
 fn leaves_of(trees: &Trees, partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
     let width = trees.width().max(merkle::MIN_WIDTH);
-    let mut buckets: Vec<u32> = items
-        .iter()
-        .map(|(key, _)| merkle::bucket_of(key, width))
-        .collect();
+    let mut buckets: Vec<u32> =
+        items.iter().map(|(key, _)| merkle::bucket_of(key, width)).collect();
     buckets.sort_unstable();
     buckets.dedup();
     StoreRequest::Leaves {
@@ -570,11 +480,7 @@ fn surveyed(
     rows.retain(|(key, _)| key.table() == table);
     let scanned = rows.len() as u64;
     rows.retain(|(_, set)| singles || set.len() > 1);
-    Answer::Surveyed {
-        scanned,
-        rows,
-        next: last.filter(|_| !ends),
-    }
+    Answer::Surveyed { scanned, rows, next: last.filter(|_| !ends) }
 }
 
 fn vote(clean: bool, same: Vec<u32>) -> Answer {

@@ -45,16 +45,13 @@ pub(crate) fn on_row(
     reply: Stored,
 ) {
     let answer = match reply {
-        Ok(StoreReply::Row(row)) => Ok(ReadAnswer::State(
-            row.map(|(row, _)| row.set).unwrap_or_default(),
-        )),
+        Ok(StoreReply::Row(row)) => {
+            Ok(ReadAnswer::State(row.map(|(row, _)| row.set).unwrap_or_default()))
+        }
         Ok(StoreReply::State(state)) => {
             // A row may hold only its memory of minting, without any state.
             let hash = state.unwrap_or(StateHash::OF_NOTHING);
-            Ok(ReadAnswer::Hash {
-                hash,
-                is_empty: hash == StateHash::OF_NOTHING,
-            })
+            Ok(ReadAnswer::Hash { hash, is_empty: hash == StateHash::OF_NOTHING })
         }
         Ok(other) => unreachable!("a read is answered by a row, not {other:?}"),
         Err(_) if broken(Variant::FailedReadIsAbsent) => Ok(ReadAnswer::State(SiblingSet::new())),
@@ -84,12 +81,7 @@ pub(crate) fn on_write(
         let answer = Ok(());
         io.send(from, Message::WriteAnswer { id, answer });
     }
-    let job = Job::PeerWrite {
-        from,
-        id,
-        partition,
-        hint_for,
-    };
+    let job = Job::PeerWrite { from, id, partition, hint_for };
     let max_actors = io.cluster.max_actors(&key);
     let hints = hint_for.into_iter().collect();
     let request = StoreRequest::sync(partition, key, set, max_actors, hints);

@@ -30,45 +30,25 @@ struct Mistake {
 }
 
 const fn mistake(name: &'static str, laws: &'static [Law], says: &'static str) -> Mistake {
-    Mistake {
-        name,
-        laws,
-        says,
-        fuel: FUEL,
-    }
+    Mistake { name, laws, says, fuel: FUEL }
 }
 
 const MISTAKES: [Mistake; 16] = {
     use Law::{Closed, Idempotent, OrderFree, Regroupable};
     [
-        mistake(
-            "concatenation",
-            &[Idempotent, OrderFree],
-            "one after the other",
-        ),
+        mistake("concatenation", &[Idempotent, OrderFree], "one after the other"),
         mistake("sum", &[Idempotent, Regroupable], "counted twice"),
         mistake("mean", &[Idempotent, Regroupable], "a mean"),
         mistake("first_wins", &[OrderFree], "comes first"),
         mistake("no_tie_break", &[OrderFree], "tie-break"),
         mistake("keeps_duplicates", &[Idempotent], "duplicates"),
-        mistake(
-            "float_total",
-            &[OrderFree, Regroupable, Idempotent],
-            "floats",
-        ),
-        mistake(
-            "hash_order",
-            &[OrderFree, Idempotent, Regroupable],
-            "names in the order",
-        ),
+        mistake("float_total", &[OrderFree, Regroupable, Idempotent], "floats"),
+        mistake("hash_order", &[OrderFree, Idempotent, Regroupable], "names in the order"),
         mistake("truncation", &[Idempotent, Regroupable], ""),
         mistake("ignores_deletes", &[Regroupable, Idempotent], "deletions"),
         mistake("unreadable_output", &[Closed], "write what you read"),
         mistake("endless_loop", &[Closed], "ran out of fuel"),
-        Mistake {
-            fuel: HOG_FUEL,
-            ..mistake("memory_hog", &[Closed], "ran out of memory")
-        },
+        Mistake { fuel: HOG_FUEL, ..mistake("memory_hog", &[Closed], "ran out of memory") },
         mistake("endless_recursion", &[Closed], "stack"),
         mistake("giant_output", &[Closed], "bytes of output"),
         mistake("traps_on_third", &[Closed], "unreachable"),
@@ -76,9 +56,7 @@ const MISTAKES: [Mistake; 16] = {
 };
 
 fn below_root(path: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../..")
-        .join(path)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
 
 impl Mistake {
@@ -94,13 +72,8 @@ impl Mistake {
         let source = fs::read_to_string(below_root(&path)).expect("its source");
         let lines = source.lines().map_while(|line| line.strip_prefix("//!"));
         let text: Vec<&str> = lines.map(str::trim).collect();
-        let mut paragraphs = text
-            .split(|line| line.is_empty())
-            .map(|lines| lines.join(" "));
-        (
-            paragraphs.next().unwrap_or_default(),
-            paragraphs.next().unwrap_or_default(),
-        )
+        let mut paragraphs = text.split(|line| line.is_empty()).map(|lines| lines.join(" "));
+        (paragraphs.next().unwrap_or_default(), paragraphs.next().unwrap_or_default())
     }
 
     fn found(&self, module: &Ready, seed: u64, cases: u64) -> Box<Counterexample> {

@@ -23,10 +23,7 @@ pub(super) struct Ready {
 impl Ready {
     /// This module, with this limit for each call.
     pub(super) fn new(module: &[u8], fuel: u64) -> Self {
-        let limits = SandboxLimits {
-            fuel,
-            ..SandboxLimits::default()
-        };
+        let limits = SandboxLimits { fuel, ..SandboxLimits::default() };
         let sandbox = Sandbox::new(limits, None).expect("a sandbox");
         let loaded = sandbox.prepare(module).expect("a module");
         Ready { sandbox, loaded }
@@ -74,12 +71,7 @@ fn a_module_that_strings_values_together_is_caught_and_told_plainly() {
     };
     let json = found.to_json();
     assert_eq!(json["seed"], 42);
-    assert!(
-        json["hint"]
-            .as_str()
-            .expect("a hint")
-            .contains("one after the other")
-    );
+    assert!(json["hint"].as_str().expect("a hint").contains("one after the other"));
     // The seed finds the same counterexample again.
     let again = report(MISBEHAVE, 42, found.case + 1).verdict;
     assert_eq!(again, Verdict::Violated(found));

@@ -19,10 +19,7 @@ struct World {
 const BAD: Fared<'static> = Fared::Badly("ran out of fuel");
 
 fn test_dot(counter: u64) -> Dot {
-    let actor = Actor {
-        node: NodeId(1),
-        epoch: Epoch(1),
-    };
+    let actor = Actor { node: NodeId(1), epoch: Epoch(1) };
     Dot { actor, counter }
 }
 
@@ -94,18 +91,12 @@ fn a_poisoned_item_costs_little_and_harms_no_other() {
     for round in 0..1_000u32 {
         world.ask(&poison, BAD);
         let healthy = request("m", &round.to_string(), &[1, 2]);
-        assert_eq!(
-            world.ask(&healthy, Fared::Well),
-            Admission::Run { probe: false }
-        );
+        assert_eq!(world.ask(&healthy, Fared::Well), Admission::Run { probe: false });
         world.wait(10);
     }
     assert!(!world.is_quarantined("m"));
     let runs = world.runs - 1_000;
-    assert!(
-        (TRIES as u64..8).contains(&runs),
-        "{runs} runs in ten seconds"
-    );
+    assert!((TRIES as u64..8).contains(&runs), "{runs} runs in ten seconds");
     let answer = world.ask(&poison, BAD);
     let Admission::Spare(GuestReply::Failed(text)) = answer else {
         panic!("{answer:?}");
@@ -122,14 +113,8 @@ fn an_item_that_nobody_else_is_asked_beside_quarantines_nothing() {
         world.wait(100);
     }
     let runs = world.runs;
-    assert!(
-        runs > QUARANTINE_ITEMS as u64,
-        "{runs} are too few to show it"
-    );
-    assert!(
-        runs < 24,
-        "{runs} runs of ever new siblings in five minutes"
-    );
+    assert!(runs > QUARANTINE_ITEMS as u64, "{runs} are too few to show it");
+    assert!(runs < 24, "{runs} runs of ever new siblings in five minutes");
     // The item has fewer siblings than ever failed: a client may have repaired it.
     let mended = world.ask(&request("m", "poison", &[5_000]), Fared::Well);
     assert_eq!(mended, Admission::Run { probe: false });
@@ -181,10 +166,7 @@ fn a_module_that_fails_widely_is_quarantined_and_probed() {
     assert_eq!(folded, Admission::Run { probe: false });
     // The last failure is still reported.
     let trouble = &world.ward.troubles()[&Digest::of(b"m")];
-    assert_eq!(
-        trouble.last_failure.as_ref().unwrap().error,
-        "ran out of fuel"
-    );
+    assert_eq!(trouble.last_failure.as_ref().unwrap().error, "ran out of fuel");
 }
 
 #[test]
@@ -244,10 +226,7 @@ fn what_was_not_run_counts_for_nothing() {
         }
         assert!(world.ward.troubles().is_empty());
     }
-    let refused = GuestReply::BadOperation {
-        why: "no".into(),
-        is_wrong: false,
-    };
+    let refused = GuestReply::BadOperation { why: "no".into(), is_wrong: false };
     assert_eq!(Fared::of(&refused), Fared::Well);
     assert_eq!(Fared::of(&GuestReply::Unresolved), Fared::Well);
 }
@@ -262,10 +241,7 @@ fn refused_values_cost_their_own_items_and_never_the_module() {
         for _ in 0..2 * TRIES {
             world.ask(&case, refused);
         }
-        assert!(
-            is_spared(&world.ask(&case, refused)),
-            "they are refused again"
-        );
+        assert!(is_spared(&world.ask(&case, refused)), "they are refused again");
         assert!(!world.is_quarantined("m"));
     }
     let healthy = request("m", "healthy", &[1, 2]);
@@ -287,10 +263,7 @@ fn every_value_is_checked_however_many_were_refused() {
     let refused = Fared::Refused("refused: no cart");
     let run = Admission::Run { probe: false };
     for dot in 1..=u64::from(4 * STRIKES) {
-        let check = GuestRequest {
-            check: true,
-            ..request("m", "k", &[dot])
-        };
+        let check = GuestRequest { check: true, ..request("m", "k", &[dot]) };
         assert_eq!(world.ask(&check, refused), run);
     }
     // The stored siblings of the item are folded as if no check had failed.
@@ -302,19 +275,11 @@ fn every_value_is_checked_however_many_were_refused() {
 fn a_table_with_bad_values_does_not_stop_the_folds_of_another() {
     let mut world = World::default();
     world.break_module("m");
-    let elsewhere = GuestRequest {
-        table: "other".into(),
-        ..request("m", "healthy", &[1, 2])
-    };
+    let elsewhere = GuestRequest { table: "other".into(), ..request("m", "healthy", &[1, 2]) };
     let run = Admission::Run { probe: false };
     assert_eq!(world.ask(&elsewhere, Fared::Well), run);
-    assert!(is_spared(
-        &world.ask(&request("m", "healthy", &[1, 2]), BAD)
-    ));
-    assert!(
-        world.is_quarantined("m"),
-        "an operator is told all the same"
-    );
+    assert!(is_spared(&world.ask(&request("m", "healthy", &[1, 2]), BAD)));
+    assert!(world.is_quarantined("m"), "an operator is told all the same");
 }
 
 #[test]

@@ -66,10 +66,7 @@ impl<'a> Sibling<'a> {
             value: sibling.version.value.as_deref(),
             content_type: &sibling.version.content_type,
             written_at: sibling.version.written_at_us,
-            dot: Dot {
-                actor,
-                counter: sibling.dot.counter,
-            },
+            dot: Dot { actor, counter: sibling.dot.counter },
         }
     }
 }
@@ -119,11 +116,7 @@ impl<'a> Change<'a> {
             first: span.first,
             last: span.last,
         });
-        Change {
-            body,
-            is_whole: basis.is_whole,
-            unseen: unseen.collect(),
-        }
+        Change { body, is_whole: basis.is_whole, unseen: unseen.collect() }
     }
 }
 

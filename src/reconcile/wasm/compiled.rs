@@ -51,10 +51,7 @@ impl CodeCache {
             use std::os::unix::fs::PermissionsExt;
             fs::set_permissions(&folder, fs::Permissions::from_mode(0o700))?;
         }
-        Ok(CodeCache {
-            folder,
-            engine: engine_fingerprint(engine),
-        })
+        Ok(CodeCache { folder, engine: engine_fingerprint(engine) })
     }
 
     fn path(&self, digest: Digest) -> PathBuf {
@@ -120,8 +117,7 @@ impl CodeCache {
         file.write_all(MAGIC)?;
         file.write_all(&self.checksum(digest, &code))?;
         file.write_all(&code)?;
-        file.persist(self.path(digest))
-            .map_err(|error| error.error)?;
+        file.persist(self.path(digest)).map_err(|error| error.error)?;
         Ok(())
     }
 }
@@ -133,10 +129,7 @@ fn read_own(path: &Path) -> io::Result<Vec<u8>> {
     {
         use std::os::unix::fs::MetadataExt;
         if fs::metadata(path)?.mode() & 0o022 != 0 {
-            return Err(io::Error::new(
-                io::ErrorKind::PermissionDenied,
-                "others may write it",
-            ));
+            return Err(io::Error::new(io::ErrorKind::PermissionDenied, "others may write it"));
         }
     }
     Ok(bytes)

@@ -42,15 +42,11 @@ pub(super) fn with_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
     if exported.is_empty() {
         return Ok(Cow::Borrowed(module));
     }
-    let exports: String = exported
-        .iter()
-        .map(|interface| format!(" export {interface};"))
-        .collect();
+    let exports: String =
+        exported.iter().map(|interface| format!(" export {interface};")).collect();
     let mut resolve = Resolve::default();
-    let package = resolve.push_source(
-        "reconciler.wit",
-        &format!("{WIT}\nworld exported {{{exports} }}\n"),
-    )?;
+    let package = resolve
+        .push_source("reconciler.wit", &format!("{WIT}\nworld exported {{{exports} }}\n"))?;
     let world = resolve.select_world(&[package], Some("exported"))?;
     let mut typed = module.to_vec();
     embed_component_metadata(&mut typed, &resolve, world, StringEncoding::UTF8)?;
@@ -115,11 +111,7 @@ mod tests {
         let loaded = sandbox.load(C_BITMAP).expect("a module");
         assert_eq!(loaded.kind(), ModuleKind::Reconciler);
         assert_eq!(loaded.description().version, "1.0.0");
-        assert_eq!(
-            loaded.size_bytes(),
-            C_BITMAP.len() as u64,
-            "known by the bytes that came"
-        );
+        assert_eq!(loaded.size_bytes(), C_BITMAP.len() as u64, "known by the bytes that came");
     }
 
     #[test]
@@ -139,9 +131,6 @@ mod tests {
         let error = refused(&with("1.0.0#fold", "1.0.0#gold"));
         assert!(error.contains("function `fold`"), "{error}");
         let error = sandbox.load(&with("@1.0.0#", "@9.0.0#"));
-        assert_eq!(
-            error.err(),
-            Some(InvalidModule::MissingExport(abi::RECONCILE))
-        );
+        assert_eq!(error.err(), Some(InvalidModule::MissingExport(abi::RECONCILE)));
     }
 }

@@ -68,10 +68,7 @@ impl Epochs {
         if self.calls.is_resting.load(Ordering::SeqCst) {
             self.thread.unpark();
         }
-        InHand {
-            calls: &self.calls,
-            running,
-        }
+        InHand { calls: &self.calls, running }
     }
 
     /// Whether the counting has stopped, since there was no call for a while.
@@ -99,11 +96,7 @@ impl Calls {
             }
             let begun = self.begun.load(Ordering::Relaxed);
             // A long call keeps the thread from resting, but not from trying to.
-            idle_epochs = if begun == begun_before {
-                idle_epochs + 1
-            } else {
-                0
-            };
+            idle_epochs = if begun == begun_before { idle_epochs + 1 } else { 0 };
             begun_before = begun;
             if idle_epochs >= REST_AFTER_EPOCHS {
                 self.rest();

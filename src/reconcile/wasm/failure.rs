@@ -87,14 +87,10 @@ pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bo
     if has_no_room || error.is::<PoolConcurrencyLimitError>() {
         return Failure::Busy;
     }
-    let out_of_memory = Failure::OutOfMemory {
-        limit_bytes: bounds.memory_bytes,
-    };
+    let out_of_memory = Failure::OutOfMemory { limit_bytes: bounds.memory_bytes };
     match error.downcast_ref::<Trap>() {
         Some(Trap::OutOfFuel) => Failure::OutOfFuel { limit: bounds.fuel },
-        Some(Trap::Interrupt) => Failure::OutOfTime {
-            limit_ms: bounds.deadline_ms,
-        },
+        Some(Trap::Interrupt) => Failure::OutOfTime { limit_ms: bounds.deadline_ms },
         Some(Trap::StackOverflow) => Failure::OutOfStack,
         Some(_) if memory_denied => out_of_memory,
         Some(Trap::UnreachableCodeReached) => Failure::Trapped("unreachable".to_owned()),
@@ -104,9 +100,7 @@ pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bo
             // This text is the only way in which wasmtime 48 reports this case; the suite has a
             // guest that meets it.
             if text.contains("fuel allocated for hostcalls") {
-                Failure::OutputTooLarge {
-                    limit_bytes: bounds.output_bytes,
-                }
+                Failure::OutputTooLarge { limit_bytes: bounds.output_bytes }
             } else if memory_denied {
                 out_of_memory
             } else {

@@ -58,11 +58,7 @@ struct Slow<T> {
 
 impl<T> Slow<T> {
     fn new() -> Self {
-        Slow {
-            calls: 0,
-            items: BTreeSet::new(),
-            held: VecDeque::new(),
-        }
+        Slow { calls: 0, items: BTreeSet::new(), held: VecDeque::new() }
     }
 
     /// Whether requests about this item wait behind the slow calls.
@@ -83,13 +79,7 @@ pub(super) enum Overrun<T> {
 impl<T> Lanes<T> {
     /// Lanes in which at most `limit` requests wait.
     pub fn new(limit: usize) -> Self {
-        Lanes {
-            quick: VecDeque::new(),
-            slow: BTreeMap::new(),
-            waiting: 0,
-            limit,
-            slow_calls: 0,
-        }
+        Lanes { quick: VecDeque::new(), slow: BTreeMap::new(), waiting: 0, limit, slow_calls: 0 }
     }
 
     /// How many requests wait.
@@ -238,9 +228,7 @@ mod tests {
         assert_eq!(goes_on(&mut lanes, (bad, 7)), [] as [usize; 0]);
         lanes.push((bad, 7), 2).expect("room");
         lanes.push((bad, 9), 21).expect("room");
-        let quick: Vec<usize> = std::iter::from_fn(|| lanes.pop())
-            .map(|(_, job)| job)
-            .collect();
+        let quick: Vec<usize> = std::iter::from_fn(|| lanes.pop()).map(|(_, job)| job).collect();
         assert_eq!(quick, [10, 11, 20, 21], "those of the heavy item are held");
         assert_eq!((lanes.waiting(), lanes.slow_calls()), (2, 1));
         let next = lanes.next_slow(bad, false);
@@ -261,9 +249,7 @@ mod tests {
         for item in 2..MAX_SLOW_ITEMS as u64 {
             // There is no room for more calls of one module: this one waits behind the others.
             assert_eq!(lanes.overran((bad, item)), Overrun::Ends);
-            lanes
-                .push_again((bad, item), item as usize)
-                .expect("it waits");
+            lanes.push_again((bad, item), item as usize).expect("it waits");
         }
         lanes.push((bad, 99), 99).expect("room");
         assert_eq!(lanes.pop(), None, "all of its requests are held");
@@ -272,11 +258,7 @@ mod tests {
         assert_eq!(lanes.next_slow(bad, true), None, "it is let back");
         assert_eq!(lanes.pop(), Some(((bad, 3), 3)));
         assert_eq!(lanes.pop(), Some(((bad, 99), 99)));
-        assert_eq!(
-            lanes.push_again((bad, 3), 3),
-            Err(3),
-            "nobody would take it"
-        );
+        assert_eq!(lanes.push_again((bad, 3), 3), Err(3), "nobody would take it");
     }
 
     #[test]

@@ -136,10 +136,7 @@ impl Loaded {
 /// The component that the bytes are, or the one that is made from them.
 pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
     if bytes.len() as u64 > MAX_MODULE_BYTES {
-        return Err(InvalidModule::TooLarge {
-            size: bytes.len() as u64,
-            limit: MAX_MODULE_BYTES,
-        });
+        return Err(InvalidModule::TooLarge { size: bytes.len() as u64, limit: MAX_MODULE_BYTES });
     }
     if bytes.starts_with(COMPONENT_PREAMBLE) {
         return Ok(bytes.to_vec());
@@ -170,10 +167,7 @@ pub(super) fn link(
     component: &Component,
 ) -> Result<(InstancePre<Guest>, Exports), InvalidModule> {
     check_imports(engine, component)?;
-    let interface = Interface {
-        component,
-        name: abi::RECONCILE,
-    };
+    let interface = Interface { component, name: abi::RECONCILE };
     if !interface.is_there() {
         return Err(InvalidModule::MissingExport(abi::RECONCILE));
     }
@@ -185,10 +179,7 @@ pub(super) fn link(
         equal: interface.optional::<abi::EqualParams, abi::EqualResult>(abi::MEANING, "equal")?,
         data_type: None,
     };
-    let interface = Interface {
-        name: abi::DATA_TYPE,
-        ..interface
-    };
+    let interface = Interface { name: abi::DATA_TYPE, ..interface };
     if interface.is_there() {
         exports.data_type = Some(DataTypeExports {
             apply_once: interface
@@ -208,10 +199,7 @@ pub(super) fn link(
 
 /// What a component exports for strict tables, if it does.
 fn strict(interface: Interface<'_>) -> Result<Option<StrictExports>, InvalidModule> {
-    let interface = Interface {
-        name: abi::STRICT,
-        ..interface
-    };
+    let interface = Interface { name: abi::STRICT, ..interface };
     if !interface.is_there() {
         return Ok(None);
     }
@@ -270,9 +258,7 @@ impl Interface<'_> {
         Return: ComponentNamedList + Lift,
     {
         let other = Interface { name, ..self };
-        let found = other
-            .is_there()
-            .then(|| other.func::<Params, Return>(function));
+        let found = other.is_there().then(|| other.func::<Params, Return>(function));
         found.transpose()
     }
 

@@ -169,13 +169,7 @@ impl Sandbox {
             .transpose()
             .map_err(SandboxError::Cache)?;
         let epochs = Epochs::of(&engine).map_err(SandboxError::Thread)?;
-        Ok(Sandbox {
-            engine,
-            limits,
-            cache,
-            loaded: RwLock::default(),
-            epochs,
-        })
+        Ok(Sandbox { engine, limits, cache, loaded: RwLock::default(), epochs })
     }
 
     /// The limits of every call.
@@ -201,10 +195,7 @@ impl Sandbox {
             Some(newest) => (newest, Digest::of(newest)),
             None => (bytes, digest),
         };
-        let cached = self
-            .cache
-            .as_ref()
-            .and_then(|cache| cache.get(&self.engine, code_digest));
+        let cached = self.cache.as_ref().and_then(|cache| cache.get(&self.engine, code_digest));
         let component = match cached {
             Some(component) => component,
             None => {
@@ -256,9 +247,7 @@ impl Sandbox {
         let mut modules = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
         let room = modules.len() < MAX_LOADED_MODULES || modules.contains_key(&prepared.digest);
         if !room {
-            return Err(InvalidModule::TooMany {
-                limit: MAX_LOADED_MODULES,
-            });
+            return Err(InvalidModule::TooMany { limit: MAX_LOADED_MODULES });
         }
         // If two threads load it at once, the first one stays, with its figures.
         Ok(modules.entry(prepared.digest).or_insert(prepared).clone())
@@ -279,9 +268,7 @@ impl Sandbox {
     /// The figures of each loaded module.
     pub fn figures(&self) -> BTreeMap<Digest, ModuleFigures> {
         let modules = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
-        let figures = modules
-            .iter()
-            .map(|(digest, loaded)| (*digest, loaded.figures()));
+        let figures = modules.iter().map(|(digest, loaded)| (*digest, loaded.figures()));
         figures.collect()
     }
 
@@ -329,9 +316,7 @@ impl Sandbox {
         counters.fuel.fetch_add(burnt, Ordering::Relaxed);
         counters.fuel_peak.fetch_max(burnt, Ordering::Relaxed);
         let memory_peak = store.data().memory_used as u64;
-        counters
-            .memory_peak
-            .fetch_max(memory_peak, Ordering::Relaxed);
+        counters.memory_peak.fetch_max(memory_peak, Ordering::Relaxed);
         FUEL_BURNT.set(FUEL_BURNT.get().wrapping_add(burnt));
         let words = std::mem::take(&mut store.data_mut().words);
         let result = result.map_err(|error| {
@@ -357,10 +342,8 @@ impl Sandbox {
         call: &Call<'_>,
         siblings: &[GuestSibling],
     ) -> Result<Outcome, Failure> {
-        let actors: Vec<[u8; 16]> = siblings
-            .iter()
-            .map(|sibling| sibling.dot.actor.to_bytes())
-            .collect();
+        let actors: Vec<[u8; 16]> =
+            siblings.iter().map(|sibling| sibling.dot.actor.to_bytes()).collect();
         let lowered: Vec<abi::Sibling<'_>> = siblings
             .iter()
             .zip(&actors)
@@ -403,10 +386,7 @@ impl Sandbox {
         let exports = loaded.exports.data_type.as_ref();
         let exports = exports.ok_or_else(takes_no_operations)?;
         let actor = operation.dot.actor.to_bytes();
-        let dot = abi::Dot {
-            actor: &actor,
-            counter: operation.dot.counter,
-        };
+        let dot = abi::Dot { actor: &actor, counter: operation.dot.counter };
         let (item, body, written_at) = (call.item(), &operation.body[..], operation.written_at_us);
         let max_bytes = call.max_output_bytes;
         let (state,) = match (&operation.basis, exports.apply_once.zip(operation.name)) {
@@ -418,11 +398,7 @@ impl Sandbox {
                 self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
             }
             (None, Some((index, name))) => {
-                let attempt = abi::Attempt {
-                    dot,
-                    written_at,
-                    name,
-                };
+                let attempt = abi::Attempt { dot, written_at, name };
                 let params: abi::ApplyOnceParams<'_> = (item, state, body, attempt);
                 self.call::<_, abi::ApplyResult>(loaded, index, params, max_bytes)?
             }
@@ -465,14 +441,9 @@ impl Sandbox {
         check_size(view.body.len(), max_output_bytes)?;
         let fits = view.content_type.len() <= MAX_CONTENT_TYPE_BYTES;
         if !fits || view.content_type.chars().any(char::is_control) {
-            return Err(Failure::Malformed(
-                "the view's content type is no header".to_owned(),
-            ));
+            return Err(Failure::Malformed("the view's content type is no header".to_owned()));
         }
-        Ok(View {
-            body: view.body.into(),
-            content_type: view.content_type.into(),
-        })
+        Ok(View { body: view.body.into(), content_type: view.content_type.into() })
     }
 
     /// The module's own sample values; empty if it has none.
@@ -483,9 +454,7 @@ impl Sandbox {
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         let index = loaded.exports.generate;
-        index
-            .map(|index| self.generate(loaded, index, seed, count))
-            .transpose()
+        index.map(|index| self.generate(loaded, index, seed, count)).transpose()
     }
 
     /// The module's own sample operations; empty if it takes none.
@@ -496,9 +465,7 @@ impl Sandbox {
         count: u32,
     ) -> Result<Option<Vec<Vec<u8>>>, Failure> {
         let exports = loaded.exports.data_type.as_ref();
-        exports
-            .map(|exports| self.generate(loaded, exports.operations, seed, count))
-            .transpose()
+        exports.map(|exports| self.generate(loaded, exports.operations, seed, count)).transpose()
     }
 
     fn generate(
@@ -546,12 +513,7 @@ impl<'a> Call<'a> {
     /// A call about this item of the table with this name.
     pub fn new(table: &'a str, key: &ItemKey, max_output_bytes: u64) -> Self {
         let (_, partition_key, sort_key) = key.parts();
-        Call {
-            table,
-            partition_key,
-            sort_key,
-            max_output_bytes,
-        }
+        Call { table, partition_key, sort_key, max_output_bytes }
     }
 
     fn item(&self) -> abi::Item<'_> {

@@ -45,13 +45,7 @@ fn built_in(name: &str) -> &'static [u8] {
 
 fn sibling(value: Option<&str>, written_at_us: u64, actor: u64, counter: u64) -> GuestSibling {
     GuestSibling {
-        dot: Dot {
-            actor: Actor {
-                node: NodeId(actor),
-                epoch: Epoch(9),
-            },
-            counter,
-        },
+        dot: Dot { actor: Actor { node: NodeId(actor), epoch: Epoch(9) }, counter },
         version: Version {
             value: value.map(|value| Bytes::copy_from_slice(value.as_bytes())),
             content_type: "text/plain".into(),
@@ -89,10 +83,8 @@ fn operation(body: &str, counter: u64) -> Operation {
 
 fn ask(workers: &Workers, request: GuestRequest) -> GuestReply {
     let (answered, answer) = mpsc::channel();
-    workers.submit(
-        request,
-        Box::new(move |reply, _| answered.send(reply).expect("the test waits")),
-    );
+    workers
+        .submit(request, Box::new(move |reply, _| answered.send(reply).expect("the test waits")));
     answer.recv().expect("an answer")
 }
 
@@ -128,10 +120,7 @@ fn misbehave(workers: &Workers, first: &str) -> GuestReply {
 }
 
 fn done(value: &str) -> GuestReply {
-    GuestReply::Done {
-        value: Some(Bytes::copy_from_slice(value.as_bytes())),
-        view: None,
-    }
+    GuestReply::Done { value: Some(Bytes::copy_from_slice(value.as_bytes())), view: None }
 }
 
 fn failed(reason: &str) -> GuestReply {
@@ -150,36 +139,21 @@ fn every_way_to_misbehave_costs_one_answer_and_no_more() {
 }
 
 fn misbehaves_in_every_way(workers: &Workers) {
-    assert_eq!(
-        misbehave(workers, "spin"),
-        failed("ran out of fuel (limit 50000000)")
-    );
-    assert_eq!(
-        misbehave(workers, "hog"),
-        failed("ran out of memory (limit 16777216 bytes)")
-    );
-    assert_eq!(
-        misbehave(workers, "huge"),
-        failed("gave more than 1048576 bytes of output")
-    );
+    assert_eq!(misbehave(workers, "spin"), failed("ran out of fuel (limit 50000000)"));
+    assert_eq!(misbehave(workers, "hog"), failed("ran out of memory (limit 16777216 bytes)"));
+    assert_eq!(misbehave(workers, "huge"), failed("gave more than 1048576 bytes of output"));
     assert_eq!(misbehave(workers, "trap"), failed("trapped: unreachable"));
     assert_eq!(
         misbehave(workers, "error"),
         GuestReply::Refused("refused: asked to fail".to_owned())
     );
     assert_eq!(misbehave(workers, "unresolved"), GuestReply::Unresolved);
-    let deleted = GuestReply::Done {
-        value: None,
-        view: None,
-    };
+    let deleted = GuestReply::Done { value: None, view: None };
     assert_eq!(misbehave(workers, "delete"), deleted);
     assert_eq!(misbehave(workers, "fine"), done("finex"));
 
     let figures = workers.sandbox().figures()[&Digest::of(MISBEHAVE)];
-    assert_eq!(
-        (figures.folds, figures.failures, figures.refusals),
-        (8, 5, 1)
-    );
+    assert_eq!((figures.folds, figures.failures, figures.refusals), (8, 5, 1));
     assert!(figures.fuel > 50_000_000, "the spin alone burns as much");
 }
 
@@ -200,18 +174,11 @@ fn an_output_just_over_the_tables_limit_is_no_fault_of_the_module() {
 
 #[test]
 fn the_clock_stops_what_fuel_does_not() {
-    let limits = SandboxLimits {
-        fuel: u64::MAX / 2,
-        deadline_ms: 1,
-        ..limits()
-    };
+    let limits = SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 1, ..limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVE).expect("a module");
     let workers = Workers::start(sandbox).expect("threads");
-    assert_eq!(
-        misbehave(&workers, "spin"),
-        failed("ran out of time (limit 1 ms)")
-    );
+    assert_eq!(misbehave(&workers, "spin"), failed("ran out of time (limit 1 ms)"));
 }
 
 #[test]
@@ -232,10 +199,7 @@ fn the_clock_rests_while_nobody_calls_and_runs_again_for_who_does() {
             sandbox.epochs.are_resting()
         });
         assert!(rests);
-        assert_eq!(
-            misbehave(&workers, "spin"),
-            failed("ran out of time (limit 30 ms)")
-        );
+        assert_eq!(misbehave(&workers, "spin"), failed("ran out of time (limit 30 ms)"));
     }
 }
 
@@ -252,10 +216,7 @@ fn one_sibling_is_not_folded_and_none_is_no_state() {
     let workers = workers(&[MISBEHAVE]);
     let one = vec![sibling(Some("trap"), 1, 1, 1)];
     assert_eq!(ask(&workers, request(MISBEHAVE, one)), done("trap"));
-    let nothing = GuestReply::Done {
-        value: None,
-        view: None,
-    };
+    let nothing = GuestReply::Done { value: None, view: None };
     assert_eq!(ask(&workers, request(MISBEHAVE, vec![])), nothing);
     let tombstone = vec![sibling(None, 1, 1, 1)];
     assert_eq!(ask(&workers, request(MISBEHAVE, tombstone)), nothing);
@@ -284,27 +245,18 @@ fn garbage_is_refused_with_a_reason() {
     assert_eq!(refused(b""), InvalidModule::NotWasm);
     assert_eq!(refused(b"not wasm at all"), InvalidModule::NotWasm);
     let cut_short = &MISBEHAVE[..MISBEHAVE.len() / 2];
-    assert!(matches!(
-        refused(cut_short),
-        InvalidModule::NotCompilable(_)
-    ));
+    assert!(matches!(refused(cut_short), InvalidModule::NotCompilable(_)));
     let empty_component = b"\0asm\x0d\0\x01\0";
     let missing = InvalidModule::MissingExport("kinfold:reconciler/reconcile@1.0.0");
     assert_eq!(refused(empty_component), missing);
     // An empty core module, without even a type for the encoder.
     let empty_core = refused(b"\0asm\x01\0\0\0");
     assert!(
-        matches!(
-            empty_core,
-            InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)
-        ),
+        matches!(empty_core, InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)),
         "{empty_core}"
     );
     let too_large = vec![0; MAX_MODULE_BYTES as usize + 1];
-    assert!(matches!(
-        refused(&too_large),
-        InvalidModule::TooLarge { .. }
-    ));
+    assert!(matches!(refused(&too_large), InvalidModule::TooLarge { .. }));
 }
 
 #[test]
@@ -315,11 +267,7 @@ fn a_module_that_is_not_here_is_missing() {
 
 #[test]
 fn a_full_queue_answers_at_once_and_closing_answers_the_rest() {
-    let limits = SandboxLimits {
-        workers: 1,
-        queue: 2,
-        ..limits()
-    };
+    let limits = SandboxLimits { workers: 1, queue: 2, ..limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(MISBEHAVE).expect("a module");
     let workers = Workers::start(sandbox).expect("threads");
@@ -338,9 +286,7 @@ fn a_full_queue_answers_at_once_and_closing_answers_the_rest() {
     let (answered, answers) = mpsc::channel();
     for _ in 0..3 {
         let answered = answered.clone();
-        ask(Box::new(move |reply, _| {
-            answered.send(reply).expect("the test waits")
-        }));
+        ask(Box::new(move |reply, _| answered.send(reply).expect("the test waits")));
     }
     assert_eq!(answers.recv().expect("at once"), GuestReply::Overloaded);
     assert_eq!((workers.queue_depth(), workers.refused()), (2, 1));
@@ -362,9 +308,7 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
     let open = || Sandbox::new(limits(), Some(cache.clone())).expect("a sandbox");
     let files = || -> Vec<std::path::PathBuf> {
         let entries = std::fs::read_dir(&cache).expect("the cache");
-        entries
-            .map(|entry| entry.expect("an entry").path())
-            .collect()
+        entries.map(|entry| entry.expect("an entry").path()).collect()
     };
     open().load(MISBEHAVE).expect("compiled");
     let [file] = &files()[..] else {
@@ -373,15 +317,9 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
     let good = std::fs::read(file).expect("compiled code");
 
     // If the code were compiled again, the file would be written anew.
-    let before = std::fs::metadata(file)
-        .expect("a file")
-        .modified()
-        .expect("a time");
+    let before = std::fs::metadata(file).expect("a file").modified().expect("a time");
     open().load(MISBEHAVE).expect("from the cache");
-    let after = std::fs::metadata(file)
-        .expect("a file")
-        .modified()
-        .expect("a time");
+    let after = std::fs::metadata(file).expect("a file").modified().expect("a time");
     assert_eq!(before, after, "a hit writes nothing");
 
     for damage in [0, 20, 41, good.len() / 2, good.len() - 1] {
@@ -389,11 +327,7 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
         bad[damage] ^= 1;
         std::fs::write(file, &bad).expect("damaged");
         open().load(MISBEHAVE).expect("compiled again");
-        assert_eq!(
-            std::fs::read(file).expect("compiled code"),
-            good,
-            "byte {damage}"
-        );
+        assert_eq!(std::fs::read(file).expect("compiled code"), good, "byte {damage}");
     }
     std::fs::write(file, &good[..good.len() / 2]).expect("cut short");
     open().load(MISBEHAVE).expect("compiled again");
@@ -426,10 +360,7 @@ fn lww_takes_the_newest_then_the_greatest_dot() {
     let tie = sibling(Some("greater dot"), 2, 1, 2);
     assert_eq!(fold(vec![new.clone(), tie, old]), done("greater dot"));
     let tombstone = sibling(None, 3, 2, 1);
-    let deleted = GuestReply::Done {
-        value: None,
-        view: None,
-    };
+    let deleted = GuestReply::Done { value: None, view: None };
     assert_eq!(fold(vec![new, tombstone]), deleted);
 }
 
@@ -441,14 +372,8 @@ fn cart_union_keeps_the_larger_quantity_of_everything() {
         sibling(Some(r#"{"pear":1,"apple":2}"#), 1, 1, 1),
         sibling(Some(r#"{"apple":5}"#), 1, 2, 1),
     ];
-    assert_eq!(
-        ask(&workers, request(cart, siblings)),
-        done(r#"{"apple":5,"pear":1}"#)
-    );
-    let siblings = vec![
-        sibling(Some("no cart"), 1, 1, 1),
-        sibling(Some("{}"), 1, 2, 1),
-    ];
+    assert_eq!(ask(&workers, request(cart, siblings)), done(r#"{"apple":5,"pear":1}"#));
+    let siblings = vec![sibling(Some("no cart"), 1, 1, 1), sibling(Some("{}"), 1, 2, 1)];
     let reply = ask(&workers, request(cart, siblings));
     assert!(
         matches!(&reply, GuestReply::Refused(reason) if reason.starts_with("refused: ")),
@@ -467,10 +392,7 @@ fn operate(
     asked.operation = Some(operation);
     asked.render = true;
     match ask(workers, asked) {
-        GuestReply::Done {
-            value: Some(value),
-            view: Some(view),
-        } => (value, view),
+        GuestReply::Done { value: Some(value), view: Some(view) } => (value, view),
         other => panic!("{other:?}"),
     }
 }
@@ -485,12 +407,8 @@ fn state(bytes: &Bytes, counter: u64, actor: u64) -> GuestSibling {
 fn or_cart_folds_applies_and_renders_in_one_request() {
     let cart = built_in("or-cart");
     let workers = workers(&[cart]);
-    let (one, view) = operate(
-        &workers,
-        cart,
-        vec![],
-        operation(r#"{"add":"apple","quantity":2}"#, 1),
-    );
+    let (one, view) =
+        operate(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
     assert_eq!(&view.body[..], br#"{"apple":2}"#);
     assert_eq!(&*view.content_type, "application/json");
     // At the same time another node adds a pear. Then a client that saw both removes the apple.
@@ -508,10 +426,7 @@ fn or_cart_folds_applies_and_renders_in_one_request() {
     let mut nonsense = request(cart, vec![]);
     nonsense.operation = Some(operation("nonsense", 1));
     let reply = ask(&workers, nonsense);
-    assert!(
-        matches!(reply, GuestReply::BadOperation { .. }),
-        "{reply:?}"
-    );
+    assert!(matches!(reply, GuestReply::BadOperation { .. }), "{reply:?}");
 }
 
 #[test]
@@ -560,18 +475,12 @@ fn modules_say_what_they_are() {
 
 #[test]
 fn a_call_ends_when_nobody_wants_it_any_more() {
-    let limits = SandboxLimits {
-        fuel: u64::MAX / 2,
-        deadline_ms: 3_600_000,
-        ..SandboxLimits::default()
-    };
+    let limits =
+        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, ..SandboxLimits::default() };
     let sandbox = Sandbox::new(limits, None).expect("a sandbox");
     let loaded = sandbox.load(MISBEHAVE).expect("a module");
     let key = ItemKey::new(TableId(1), b"k", None);
-    let siblings = [
-        sibling(Some("spin"), 1, 1, 1),
-        sibling(Some("spin"), 1, 2, 1),
-    ];
+    let siblings = [sibling(Some("spin"), 1, 1, 1), sibling(Some("spin"), 1, 2, 1)];
     let count = Rc::new(Cell::new(0));
     let looks = count.clone();
     // The client goes while the module runs: neither the fuel nor the module's own deadline ends

@@ -71,9 +71,6 @@ mod tests {
         }
         assert_eq!(words.text(), b"hello");
         words.keep();
-        assert_eq!(
-            (take_words(), take_words()),
-            ("hello".to_owned(), String::new())
-        );
+        assert_eq!((take_words(), take_words()), ("hello".to_owned(), String::new()));
     }
 }

@@ -139,10 +139,7 @@ impl Shared {
             if let Some((_, job)) = queue.lanes.pop() {
                 return Some(job);
             }
-            queue = self
-                .wake
-                .wait(queue)
-                .unwrap_or_else(PoisonError::into_inner);
+            queue = self.wake.wait(queue).unwrap_or_else(PoisonError::into_inner);
         }
     }
 
@@ -230,10 +227,7 @@ impl Workers {
         let workers = Workers {
             shared: Arc::new(Shared {
                 sandbox,
-                queue: Mutex::new(Queue {
-                    lanes,
-                    closed: false,
-                }),
+                queue: Mutex::new(Queue { lanes, closed: false }),
                 wake: Condvar::new(),
                 refused: AtomicU64::new(0),
                 clock: SystemClock::new(),
@@ -301,17 +295,8 @@ impl Guests for Workers {
     fn submit(&self, request: GuestRequest, done: Done) {
         let mut queue = self.shared.queue();
         let about = (request.digest, sharing::item_of(&request));
-        let job = Job {
-            about,
-            request,
-            done,
-            since_ms: self.shared.clock.now().monotonic_ms,
-        };
-        let refused = if queue.closed {
-            Some(job)
-        } else {
-            queue.lanes.push(about, job).err()
-        };
+        let job = Job { about, request, done, since_ms: self.shared.clock.now().monotonic_ms };
+        let refused = if queue.closed { Some(job) } else { queue.lanes.push(about, job).err() };
         drop(queue);
         match refused {
             Some(job) => self.shared.refuse(job.done),
@@ -400,9 +385,7 @@ fn is_own(
         Outcome::Merged(it) if it == state[..] || sandbox.calls_equal(loaded, &it, state)? => {
             Ok(())
         }
-        _ => Err(Failure::Refused(
-            "another version left this state".to_owned(),
-        )),
+        _ => Err(Failure::Refused("another version left this state".to_owned())),
     }
 }
 

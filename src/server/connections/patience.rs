@@ -46,9 +46,7 @@ fn join<T>(pieces: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option<T> 
     }
     JOINED.with_borrow_mut(|joined| {
         joined.clear();
-        pieces
-            .iter()
-            .for_each(|piece| joined.extend_from_slice(piece));
+        pieces.iter().for_each(|piece| joined.extend_from_slice(piece));
         Some(write(joined))
     })
 }
@@ -95,9 +93,8 @@ impl Door {
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while !self.hand.is_busy.load(Ordering::Relaxed) && self.gate.is_full() {
             let max_wait = self.max_wait;
-            let patience = self
-                .patience
-                .get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
+            let patience =
+                self.patience.get_or_insert_with(|| Box::pin(tokio::time::sleep(max_wait)));
             if patience.as_mut().poll(context).is_ready() {
                 break;
             }
@@ -153,12 +150,7 @@ pub(super) struct Impatient<S> {
 impl<S> Impatient<S> {
     /// A connection without a door.
     pub(super) fn new(stream: S) -> Self {
-        Impatient {
-            stream,
-            door: None,
-            stall: None,
-            max_stall: MAX_STALL,
-        }
+        Impatient { stream, door: None, stall: None, max_stall: MAX_STALL }
     }
 
     /// Has the connection wait at this door.
@@ -336,10 +328,7 @@ mod tests {
     #[tokio::test]
     async fn who_takes_nothing_is_given_up() {
         let (near, mut far) = tokio::io::duplex(64);
-        let mut near = Impatient {
-            max_stall: Duration::from_millis(20),
-            ..Impatient::new(near)
-        };
+        let mut near = Impatient { max_stall: Duration::from_millis(20), ..Impatient::new(near) };
         // The buffer takes what fits, and the rest once the reader takes some.
         near.write_all(&[1; 64]).await.expect("it fits");
         let taking = tokio::spawn(async move {
@@ -349,10 +338,7 @@ mod tests {
         });
         near.write_all(&[2; 64]).await.expect("it is taken");
         let far = taking.await.expect("taken");
-        let error = near
-            .write_all(&[3; 128])
-            .await
-            .expect_err("nobody takes it");
+        let error = near.write_all(&[3; 128]).await.expect_err("nobody takes it");
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         drop(far);
     }

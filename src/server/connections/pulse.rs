@@ -40,10 +40,7 @@ impl Default for Pulse {
 impl Pulse {
     /// The pulse of a process that has had no standstill.
     pub fn new() -> Self {
-        Pulse {
-            began: Stopwatch::start(),
-            state: AtomicU64::new(0),
-        }
+        Pulse { began: Stopwatch::start(), state: AtomicU64::new(0) }
     }
 
     /// Beats, and returns how many standstills there were.
@@ -131,11 +128,7 @@ mod tests {
         let pulse = Pulse::new();
         assert_eq!(pulse.beat(STANDSTILL_MS - 1), 0);
         assert_eq!(pulse.beat(2 * STANDSTILL_MS), 1);
-        assert_eq!(
-            pulse.beat(2 * STANDSTILL_MS - 5),
-            1,
-            "another thread is late"
-        );
+        assert_eq!(pulse.beat(2 * STANDSTILL_MS - 5), 1, "another thread is late");
         assert_eq!(pulse.beat(3 * STANDSTILL_MS - 1), 1);
         assert_eq!(pulse.beat(9 * STANDSTILL_MS), 2);
     }

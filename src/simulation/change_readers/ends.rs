@@ -18,11 +18,8 @@ use crate::protocol::machine::Upkeep;
 use crate::protocol::message::{Ask, ItemRequest};
 
 /// The reconciler of each table.
-const FOLDED_BY: [(&str, Option<&str>); 3] = [
-    ("raw", None),
-    ("union", Some("lines")),
-    ("last", Some("lww")),
-];
+const FOLDED_BY: [(&str, Option<&str>); 3] =
+    [("raw", None), ("union", Some("lines")), ("last", Some("lww"))];
 const HEARD_WITHIN_MS: u64 = 60_000;
 /// How long after the write each value ends.
 const ENDS_MS: [Option<u64>; 3] = [None, Some(5_000), Some(15_000)];
@@ -45,16 +42,10 @@ fn tables(catalog: &mut Catalog) {
 
 /// Three nodes with the upkeep of production.
 pub(super) fn world() -> World {
-    let settings = Settings {
-        mixes_releases: false,
-        upkeep: Upkeep::default(),
-        ..Settings::quiet(3)
-    };
+    let settings =
+        Settings { mixes_releases: false, upkeep: Upkeep::default(), ..Settings::quiet(3) };
     let tables = Rc::new(tables);
-    let scene = Scene {
-        tables,
-        ledger: None,
-    };
+    let scene = Scene { tables, ledger: None };
     let mut world = World::of(7, settings, scene);
     assert!(world.run_until(60_000, World::is_settled));
     world
@@ -101,11 +92,7 @@ struct Reader {
 
 impl Reader {
     fn new(world: &mut World, table: &'static str) -> Self {
-        let mut reader = Reader {
-            table,
-            cursor: None,
-            heard: BTreeMap::new(),
-        };
+        let mut reader = Reader { table, cursor: None, heard: BTreeMap::new() };
         reader.read(world);
         reader
     }
@@ -135,9 +122,7 @@ impl Reader {
 pub(in super::super) fn unheard() -> Vec<String> {
     let mut world = world();
     let mut readers = FOLDED_BY.map(|(table, _)| Reader::new(&mut world, table));
-    let pairs = ENDS_MS
-        .iter()
-        .flat_map(|one| ENDS_MS.iter().map(move |other| (*one, *other)));
+    let pairs = ENDS_MS.iter().flat_map(|one| ENDS_MS.iter().map(move |other| (*one, *other)));
     let mut items = Vec::new();
     for (number, (older, newer)) in pairs.enumerate() {
         for (table, _) in FOLDED_BY {
@@ -159,9 +144,7 @@ pub(in super::super) fn unheard() -> Vec<String> {
                 let is_there = is_there(&mut world, (table, key));
                 let heard = reader.heard.get(&id).map(|(is_there, _)| *is_there);
                 if heard != Some(is_there) {
-                    wrong.push(format!(
-                        "{table}/{key} is there: {is_there}, heard: {heard:?}"
-                    ));
+                    wrong.push(format!("{table}/{key} is there: {is_there}, heard: {heard:?}"));
                 }
             }
         }
@@ -179,12 +162,7 @@ fn ends_that_come_one_by_one_are_heard_of_in_time() {
     let begun_ms = world.now_ms;
     for number in 0..ITEMS {
         let key = number.to_string();
-        put(
-            &mut world,
-            0,
-            ("last", &key),
-            Some(10_000 + number * EVERY_MS),
-        );
+        put(&mut world, 0, ("last", &key), Some(10_000 + number * EVERY_MS));
         world.run(1);
     }
     while world.now_ms < begun_ms + 10_000 + ITEMS * EVERY_MS + HEARD_WITHIN_MS {
@@ -198,9 +176,6 @@ fn ends_that_come_one_by_one_are_heard_of_in_time() {
         let ended_ms = begun_ms + 10_000 + number * (EVERY_MS + 1);
         assert!(!is_there, "{number}");
         let late_ms = heard_ms.saturating_sub(ended_ms);
-        assert!(
-            late_ms < HEARD_WITHIN_MS,
-            "{number} came after {late_ms} ms"
-        );
+        assert!(late_ms < HEARD_WITHIN_MS, "{number} came after {late_ms} ms");
     }
 }

@@ -28,10 +28,7 @@ fn a_reader_whose_owner_hangs_goes_on_at_another_one() {
         followed.all(|followed| followed.node == node)
     };
     let begun = read(&mut world, 1, Begin::Now, 10_000);
-    assert!(
-        followed(&begun, world.node_id(1)),
-        "a node reads its own log"
-    );
+    assert!(followed(&begun, world.node_id(1)), "a node reads its own log");
     // The owners compare their trees, so that another one knows where to go on.
     world.run(3 * world.settings.upkeep.exchange_interval_ms);
     world.pause(1);

@@ -124,10 +124,7 @@ impl Model {
         let mut set = SiblingSet::new();
         for (place, deletes) in self.writes[..written].iter().enumerate() {
             let dot = Dot {
-                actor: Actor {
-                    node: NodeId(9),
-                    epoch: Epoch(1),
-                },
+                actor: Actor { node: NodeId(9), epoch: Epoch(1) },
                 counter: place as u64 + 1,
             };
             let value = (!deletes).then(|| Bytes::from_static(b"value"));
@@ -144,14 +141,8 @@ impl Model {
 
     /// The reader's state after it went on at this owner; none if it is too late.
     fn read(&self, state: &State, reader: &Reader, node: usize) -> Option<Reader> {
-        let now = Seen {
-            at_us: state.now_us,
-            layout: state.layout,
-        };
-        let seen = Seen {
-            at_us: reader.seen.0,
-            layout: reader.seen.1,
-        };
+        let now = Seen { at_us: state.now_us, layout: state.layout };
+        let seen = Seen { at_us: reader.seen.0, layout: reader.seen.1 };
         let is_recent = match seen.is_recent(now, KEPT_MS) {
             None if self.is(Broken::LayoutIgnored) => false,
             is_recent => is_recent?,
@@ -159,10 +150,7 @@ impl Model {
         let ask_for = Ask {
             table: TABLE,
             partitions: [PARTITION].into_iter().collect(),
-            from: From::After(Reached {
-                log: reader.log,
-                after: vec![reader.after],
-            }),
+            from: From::After(Reached { log: reader.log, after: vec![reader.after] }),
             since_us: BEGIN_US,
             is_recent: is_recent || self.is(Broken::YoungLogTrusted),
             limit: 10,
@@ -202,10 +190,7 @@ impl Model {
             let set = state.nodes[node].stored.set.as_ref();
             set.is_some_and(SiblingSet::is_absent)
         }) && self.are_alike(state)
-            && !state
-                .nodes
-                .iter()
-                .any(|node| is_stray(node) || is_filling(node))
+            && !state.nodes.iter().any(|node| is_stray(node) || is_filling(node))
             && state.now_us >= state.written_us + old_us
     }
 }
@@ -237,11 +222,7 @@ impl stateright::Model for Model {
 
     fn init_states(&self) -> Vec<State> {
         let place = |node| {
-            if node < 2 {
-                Place::Owner
-            } else {
-                Place::Elsewhere
-            }
+            if node < 2 { Place::Owner } else { Place::Elsewhere }
         };
         let nodes = (0..NODES).map(|node| Node::new(node, 0, BEGIN_US, place(node)));
         let nodes: Vec<Node> = nodes.collect();
@@ -249,13 +230,7 @@ impl stateright::Model for Model {
         vec![State {
             nodes,
             comparison: None,
-            reader: Some(Reader {
-                node: 0,
-                log,
-                after,
-                seen: (BEGIN_US, 1),
-                copy: None,
-            }),
+            reader: Some(Reader { node: 0, log, after, seen: (BEGIN_US, 1), copy: None }),
             written: 0,
             written_us: 0,
             now_us: BEGIN_US,
@@ -347,16 +322,11 @@ impl stateright::Model for Model {
                 state.moves -= 1;
                 let disks = state.nodes[node].disks + 1;
                 state.nodes[node] = Node::new(node, disks, state.now_us, Place::Refilling);
-                state
-                    .comparison
-                    .take_if(|comparison| comparison.from == node);
+                state.comparison.take_if(|comparison| comparison.from == node);
             }
             Action::Sweep(node) => {
                 let held = state.nodes[node].stored.state();
-                if !state
-                    .owners()
-                    .all(|owner| state.nodes[owner].stored.state() == held)
-                {
+                if !state.owners().all(|owner| state.nodes[owner].stored.state() == held) {
                     return None;
                 }
                 state.nodes[node].forget();
@@ -451,20 +421,11 @@ const GOES_ON: &str = "a reader who was not away for long goes on";
 const ELSEWHERE: &str = "a reader goes on at another owner";
 
 /// A deletion that is forgotten, and an owner that joins or leaves.
-const DELETED: Model = Model {
-    writes: &[false, true],
-    moves: 1,
-    comparisons: 1,
-    moments: 2,
-    broken: Broken::Nothing,
-};
+const DELETED: Model =
+    Model { writes: &[false, true], moves: 1, comparisons: 1, moments: 2, broken: Broken::Nothing };
 
 /// Owners that join and leave, so that readers have only transferred items to go on from.
-const MOVED: Model = Model {
-    moves: 2,
-    comparisons: 0,
-    ..DELETED
-};
+const MOVED: Model = Model { moves: 2, comparisons: 0, ..DELETED };
 
 /// Writes between comparisons.
 const COMPARED: Model = Model {
@@ -505,10 +466,7 @@ fn readers_go_on_across_changes_of_layout() {
 #[test]
 #[ignore = "long tier: takes minutes"]
 fn readers_go_on_across_more_changes_of_layout_at_length() {
-    let longer = Model {
-        moments: 3,
-        ..MOVED
-    };
+    let longer = Model { moments: 3, ..MOVED };
     check(&[MOVED, longer]);
 }
 

@@ -129,22 +129,14 @@ impl Nemesis {
             }
             FaultKind::Kill if is_well => {
                 let after_events = 1 + self.below(CRASH_WITHIN_EVENTS);
-                world.nodes[node].doomed = Some(Doom {
-                    after_events,
-                    silent: false,
-                    torn: false,
-                });
+                world.nodes[node].doomed = Some(Doom { after_events, silent: false, torn: false });
                 Cure::Start(node)
             }
             FaultKind::TornWrites if is_well => {
                 let after_events = 1 + self.below(CRASH_WITHIN_EVENTS);
                 // A slow disk lets writes pile up, so that there is something to tear.
                 world.nodes[node].disk.slowness = SLOWNESS;
-                world.nodes[node].doomed = Some(Doom {
-                    after_events,
-                    silent: true,
-                    torn: true,
-                });
+                world.nodes[node].doomed = Some(Doom { after_events, silent: true, torn: true });
                 Cure::Start(node)
             }
             FaultKind::PowerLoss if is_well => {

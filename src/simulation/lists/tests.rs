@@ -15,22 +15,15 @@ use crate::protocol::scan::KeyRange;
 /// items.
 pub fn shows_what_one_owner_alone_has() -> bool {
     const KEYS: usize = 10;
-    let settings = Settings {
-        partitions: 2,
-        mixes_releases: false,
-        ..Settings::quiet(3)
-    };
+    let settings = Settings { partitions: 2, mixes_releases: false, ..Settings::quiet(3) };
     let mut world = World::new(1, settings);
     assert!(world.run_until(60_000, World::is_settled));
     let in_first = |number: &usize| {
         let position = Position::of(TABLE, format!("{number:03}").as_bytes());
         position.partition(2) == Partition(0)
     };
-    let keys: Vec<String> = (0..1_000)
-        .filter(in_first)
-        .take(KEYS)
-        .map(|n| format!("{n:03}"))
-        .collect();
+    let keys: Vec<String> =
+        (0..1_000).filter(in_first).take(KEYS).map(|n| format!("{n:03}")).collect();
     let write = |world: &mut World, node, key: &str, value: Option<&'static str>, w| {
         let ask = match value {
             Some(value) => Ask::Put {

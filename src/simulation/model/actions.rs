@@ -76,12 +76,7 @@ impl Model {
                 if at == FALLBACK && down.is_empty() {
                     continue;
                 }
-                let write = |session, delete| Action::Write {
-                    session,
-                    at,
-                    delete,
-                    down,
-                };
+                let write = |session, delete| Action::Write { session, at, delete, down };
                 if self.bounds.blind {
                     actions.push(write(None, false));
                 }
@@ -97,11 +92,7 @@ impl Model {
 
     fn of_network(&self, state: &State, actions: &mut Vec<Action>) {
         for (message, sent) in state.network.iter().enumerate() {
-            let deliver = |acked, stays| Action::Deliver {
-                message,
-                acked,
-                stays,
-            };
+            let deliver = |acked, stays| Action::Deliver { message, acked, stays };
             actions.push(deliver(true, false));
             match sent {
                 Message::Store { because, .. } => {
@@ -161,21 +152,12 @@ impl Model {
                 state.sessions[session].token = node.set().context().clone();
                 state.sessions[session].known = node.known;
             }
-            Action::Write {
-                session,
-                at,
-                delete,
-                down,
-            } => {
+            Action::Write { session, at, delete, down } => {
                 state.writes_left -= 1;
                 self.write(&mut state, session, at, delete, down);
             }
             Action::FinishFold(place) => self.finish_fold(&mut state, place),
-            Action::Deliver {
-                message,
-                acked,
-                stays,
-            } => {
+            Action::Deliver { message, acked, stays } => {
                 let sent = if stays {
                     state.repeats_left -= 1;
                     state.network[message].clone()
@@ -186,11 +168,8 @@ impl Model {
             }
             Action::Lose(message) => {
                 state.losses_left -= 1;
-                if let Message::Store {
-                    to,
-                    because: Because::Write(write),
-                    ..
-                } = state.network.remove(message)
+                if let Message::Store { to, because: Because::Write(write), .. } =
+                    state.network.remove(message)
                 {
                     self.with_put(&mut state, write, |put| put.on_failure(id(to)));
                 }
@@ -233,20 +212,10 @@ impl Model {
 
     fn deliver(&self, state: &mut State, message: Message, acked: bool) {
         match message {
-            Message::Store {
-                from,
-                to,
-                set,
-                carries,
-                hint_for,
-                because,
-            } => {
+            Message::Store { from, to, set, carries, hint_for, because } => {
                 let set = self.received(state, to, &set.set);
                 let hints = hint_for.filter(|primary| *primary != id(to));
-                let sync = Mutation::Sync {
-                    set,
-                    max_actors: usize::MAX,
-                };
+                let sync = Mutation::Sync { set, max_actors: usize::MAX };
                 state.nodes[to].update(sync, hints.into_iter().collect());
                 state.nodes[to].known.add(carries);
                 match because {
@@ -264,19 +233,12 @@ impl Model {
                     Because::Write(_) | Because::Exchange => {}
                 }
             }
-            Message::HintAck {
-                from,
-                to,
-                hint,
-                delivered,
-            } => self.drop_hint(state, (to, from), hint, delivered),
+            Message::HintAck { from, to, hint, delivered } => {
+                self.drop_hint(state, (to, from), hint, delivered)
+            }
             Message::Reap { to, expected } => {
                 let held = state.nodes[to].held.hash;
-                let expected = if self.is(Broken::ReapUncompared) {
-                    held
-                } else {
-                    expected
-                };
+                let expected = if self.is(Broken::ReapUncompared) { held } else { expected };
                 let before = state.nodes[to].row.is_some();
                 state.nodes[to].drop_row(expected);
                 state.reaped_rows += u32::from(before && state.nodes[to].row.is_none());

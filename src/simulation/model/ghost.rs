@@ -31,9 +31,7 @@ impl Known {
 
 impl std::fmt::Debug for Known {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_set()
-            .entries((0..32).filter(|write| self.has(*write)))
-            .finish()
+        f.debug_set().entries((0..32).filter(|write| self.has(*write))).finish()
     }
 }
 
@@ -88,8 +86,6 @@ impl Ghost {
 
     /// Whether an acknowledged or reaped write superseded this one.
     pub fn is_over(&self, write: usize) -> bool {
-        self.writes
-            .iter()
-            .any(|later| later.covers.has(write) && (later.acked || later.reaped))
+        self.writes.iter().any(|later| later.covers.has(write) && (later.acked || later.reaped))
     }
 }

@@ -69,9 +69,7 @@ impl Content {
     fn of(store: &MemoryStore) -> Arc<Self> {
         let row = store.rows().pop().map(|(_, _, row)| row);
         let mut mark = DefaultHasher::new();
-        postcard::to_stdvec(&row)
-            .expect("rows always encode into memory")
-            .hash(&mut mark);
+        postcard::to_stdvec(&row).expect("rows always encode into memory").hash(&mut mark);
         let mut hints = BTreeSet::new();
         let counts = match ask_now(store, StoreRequest::CountHints) {
             Ok(StoreReply::HintCounts(counts)) => counts,
@@ -171,12 +169,7 @@ impl Node {
 
     /// Changes the row, and notes hints with the change.
     pub fn update(&mut self, mutation: Mutation, hints: Vec<NodeId>) -> Outcome {
-        let request = StoreRequest::Update {
-            partition: PARTITION,
-            key: key(),
-            mutation,
-            hints,
-        };
+        let request = StoreRequest::Update { partition: PARTITION, key: key(), mutation, hints };
         match self.ask(request) {
             StoreReply::Updated(outcome, _) => outcome,
             other => unreachable!("a change is answered by its outcome, not {other:?}"),
@@ -224,9 +217,5 @@ impl Node {
 
 /// No limits, except the number of siblings above which a table folds.
 pub fn limits(fold_above: Option<usize>) -> SiblingLimits {
-    SiblingLimits {
-        fold_above,
-        max_siblings: usize::MAX,
-        max_actors: usize::MAX,
-    }
+    SiblingLimits { fold_above, max_siblings: usize::MAX, max_actors: usize::MAX }
 }

@@ -96,10 +96,7 @@ impl Model {
         for (place, write) in state.ghost.writes.iter_mut().enumerate() {
             write.reaped |= reaping.known.has(place) && write.deletes;
         }
-        let drops = (0..PRIMARIES).map(|to| Message::Reap {
-            to,
-            expected: reaping.expected,
-        });
+        let drops = (0..PRIMARIES).map(|to| Message::Reap { to, expected: reaping.expected });
         state.network.extend(drops);
         Some(())
     }

@@ -72,12 +72,7 @@ pub enum Message {
         because: Because,
     },
     /// The target of a hint has stored it.
-    HintAck {
-        from: usize,
-        to: usize,
-        hint: HintId,
-        delivered: StateHash,
-    },
+    HintAck { from: usize, to: usize, hint: HintId, delivered: StateHash },
     /// All members agreed: forget the item if it still has this state.
     Reap { to: usize, expected: StateHash },
 }
@@ -216,36 +211,16 @@ impl Hash for State {
 }
 
 /// The kind, both ends, the reason, and the writes of which the sender had heard.
-type Identity = (
-    u8,
-    usize,
-    usize,
-    Option<Because>,
-    Option<NodeId>,
-    Known,
-    StateHash,
-);
+type Identity = (u8, usize, usize, Option<Because>, Option<NodeId>, Known, StateHash);
 
 impl Message {
     fn identity(&self) -> Identity {
         match self {
-            Message::Store {
-                from,
-                to,
-                set,
-                carries,
-                hint_for,
-                because,
-            } => {
+            Message::Store { from, to, set, carries, hint_for, because } => {
                 let because = Some(*because);
                 (0, *from, *to, because, *hint_for, *carries, set.hash)
             }
-            Message::HintAck {
-                from,
-                to,
-                hint,
-                delivered,
-            } => {
+            Message::HintAck { from, to, hint, delivered } => {
                 let because = Some(Because::Hint(*hint, *delivered));
                 (1, *from, *to, because, None, Known::default(), *delivered)
             }

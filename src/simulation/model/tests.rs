@@ -48,20 +48,10 @@ const EPOCHS: Bounds = Bounds {
 };
 
 /// The same with clients that show what a node forgot.
-const EPOCHS_AND_CONTEXTS: Bounds = Bounds {
-    puts: 1,
-    crashes: 1,
-    crash_kinds: ANY_CRASH,
-    ..SMALL
-};
+const EPOCHS_AND_CONTEXTS: Bounds = Bounds { puts: 1, crashes: 1, crash_kinds: ANY_CRASH, ..SMALL };
 
 /// Hints are renewed while they are delivered.
-const HINTS: Bounds = Bounds {
-    puts: 1,
-    coordinators: &[0, 3],
-    down: &[&[1]],
-    ..SMALL
-};
+const HINTS: Bounds = Bounds { puts: 1, coordinators: &[0, 3], down: &[&[1]], ..SMALL };
 
 /// One write, with slow owners, a stand-in that coordinates, hedges, coordinators that give up, and
 /// a network that loses and repeats messages.
@@ -89,11 +79,7 @@ const HINTS_AND_CRASHES: Bounds = Bounds {
 };
 
 /// Siblings are folded before they are stored.
-const FOLDS: Bounds = Bounds {
-    writes: 3,
-    folds: true,
-    ..SMALL
-};
+const FOLDS: Bounds = Bounds { writes: 3, folds: true, ..SMALL };
 
 /// A value, its deletion, a reap, and a new value.
 const REAPING: Bounds = Bounds {
@@ -107,54 +93,26 @@ const REAPING: Bounds = Bounds {
 };
 
 /// An owner seems down when the value is written, or when it is deleted.
-const REAPING_AND_HINTS: Bounds = Bounds {
-    down: &[&[], &[1]],
-    ..REAPING
-};
+const REAPING_AND_HINTS: Bounds = Bounds { down: &[&[], &[1]], ..REAPING };
 
 /// A message arrives twice.
-const REAPING_AND_REPEATS: Bounds = Bounds {
-    writes: 2,
-    repeats: 1,
-    ..REAPING
-};
+const REAPING_AND_REPEATS: Bounds = Bounds { writes: 2, repeats: 1, ..REAPING };
 
 /// The value is deleted while it is still on its way.
-const REAPING_AMID_WRITES: Bounds = Bounds {
-    writes: 2,
-    puts: 2,
-    hedges: true,
-    ..REAPING
-};
+const REAPING_AMID_WRITES: Bounds = Bounds { writes: 2, puts: 2, hedges: true, ..REAPING };
 
 /// A store is restored from a copy.
-const REAPING_AND_CRASHES: Bounds = Bounds {
-    writes: 2,
-    crashes: 1,
-    crash_kinds: &[Crash::Restore],
-    ..REAPING
-};
+const REAPING_AND_CRASHES: Bounds =
+    Bounds { writes: 2, crashes: 1, crash_kinds: &[Crash::Restore], ..REAPING };
 
 /// An item expires while it is written and folded.
-const EXPIRING: Bounds = Bounds {
-    in_flight: 5,
-    ends: 1,
-    folds: true,
-    ..SMALL
-};
+const EXPIRING: Bounds = Bounds { in_flight: 5, ends: 1, folds: true, ..SMALL };
 
 /// Visits all states and prints their number.
 fn check(name: &str, bounds: Bounds) {
     let reaps = bounds.reaps > 0;
-    let model = Model {
-        bounds,
-        broken: Broken::Nothing,
-    };
-    let checker = model
-        .checker()
-        .finish_when(HasDiscoveries::AnyFailures)
-        .spawn_bfs()
-        .join();
+    let model = Model { bounds, broken: Broken::Nothing };
+    let checker = model.checker().finish_when(HasDiscoveries::AnyFailures).spawn_bfs().join();
     println!(
         "{name}: {} states, {} steps between them, at most {} from the beginning",
         checker.unique_state_count(),
@@ -166,10 +124,7 @@ fn check(name: &str, bounds: Bounds) {
         if found == A_REAP {
             reaped = true;
         } else {
-            panic!(
-                "{name}: it is not so that {found}: {:#?}",
-                path.into_actions()
-            );
+            panic!("{name}: it is not so that {found}: {:#?}", path.into_actions());
         }
     }
     assert!(checker.is_done(), "{name}: all states were walked");
@@ -234,12 +189,7 @@ fn folds_hold() {
 #[ignore = "full tier"]
 fn expiring_holds() {
     check("expiring", EXPIRING);
-    let one = Bounds {
-        writes: 3,
-        coordinators: &[0],
-        in_flight: 4,
-        ..EXPIRING
-    };
+    let one = Bounds { writes: 3, coordinators: &[0], in_flight: 4, ..EXPIRING };
     check("expiring among three writes", one);
 }
 

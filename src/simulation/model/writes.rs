@@ -27,9 +27,7 @@ impl Model {
         deletes: bool,
         down: &[usize],
     ) {
-        let held = session
-            .map(|session| state.sessions[session].clone())
-            .unwrap_or_default();
+        let held = session.map(|session| state.sessions[session].clone()).unwrap_or_default();
         let draft = Draft {
             client: held.token.clone(),
             value: (!deletes).then(|| Bytes::from_static(b"v")),
@@ -45,28 +43,16 @@ impl Model {
         let minting = state.nodes[at].minting(at, self.fresh_epoch(state, at));
         // A repeated dot that the node itself could notice is found here: in a debug build, sibling
         // sets would panic about it.
-        let first = Dot {
-            actor: Actor {
-                node: id(at),
-                epoch: minting.fresh_epoch,
-            },
-            counter: 1,
-        };
-        let remembers = state.nodes[at]
-            .row
-            .as_ref()
-            .is_some_and(|row| row.minted.is_some());
+        let first = Dot { actor: Actor { node: id(at), epoch: minting.fresh_epoch }, counter: 1 };
+        let remembers = state.nodes[at].row.as_ref().is_some_and(|row| row.minted.is_some());
         let seen = |context: &Context| context.covers(first);
         if !remembers && (seen(state.nodes[at].set().context()) || seen(&held.token)) {
             state.ghost.minted_twice = true;
             return;
         }
         let fold_above = self.bounds.folds.then_some(1);
-        let mutation = Mutation::Write {
-            draft: draft.clone(),
-            minting,
-            limits: limits(fold_above),
-        };
+        let mutation =
+            Mutation::Write { draft: draft.clone(), minting, limits: limits(fold_above) };
         match state.nodes[at].update(mutation, hints_here.clone()) {
             Outcome::Written(written) => {
                 state.drawn(at, &written);
@@ -126,11 +112,7 @@ impl Model {
                 }
             }
         }
-        let (dot, version) = written
-            .delta
-            .siblings()
-            .next()
-            .expect("a delta has its write");
+        let (dot, version) = written.delta.siblings().next().expect("a delta has its write");
         SiblingSet::delta(&wide, dot, version.clone())
     }
 
@@ -166,15 +148,9 @@ impl Model {
     pub(super) fn finish_fold(&self, state: &mut State, place: usize) {
         let mut fold = state.folds.remove(place);
         let at = fold.at;
-        let (row, written, dot) = fold
-            .planned
-            .take()
-            .expect("a fold is planned when it is kept");
+        let (row, written, dot) = fold.planned.take().expect("a fold is planned when it is kept");
         let expected = fold.base.set.hash();
-        let swap = Mutation::Replace {
-            expected,
-            row: row.clone(),
-        };
+        let swap = Mutation::Replace { expected, row: row.clone() };
         match state.nodes[at].update(swap, fold.hints_here.clone()) {
             Outcome::Replaced => {
                 let deletes = fold.draft.value.is_none();
@@ -233,10 +209,8 @@ impl Model {
                 // The write goes with the hint, as in the machine.
                 PutAction::HintHere { primary } if !self.is(Broken::HintWithoutWrite) => {
                     let node = &mut state.nodes[slot.at];
-                    let sync = Mutation::Sync {
-                        set: slot.delta.set.clone(),
-                        max_actors: usize::MAX,
-                    };
+                    let sync =
+                        Mutation::Sync { set: slot.delta.set.clone(), max_actors: usize::MAX };
                     node.update(sync, vec![primary]);
                     node.known.add(slot.carries);
                 }

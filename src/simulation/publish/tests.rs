@@ -53,10 +53,7 @@ fn module(text: &str) -> ModuleInfo {
 }
 
 fn upload(name: &str, text: &str) -> CatalogChange {
-    CatalogChange::SetReconciler {
-        name: name.into(),
-        module: module(text),
-    }
+    CatalogChange::SetReconciler { name: name.into(), module: module(text) }
 }
 
 fn table(name: &str, reconciler: Option<&str>) -> CatalogChange {
@@ -98,22 +95,16 @@ fn taken(world: &mut World, node: usize, change: &CatalogChange) {
 /// The catalog on a node's disk.
 fn on_disk(world: &World, node: usize) -> Catalog {
     let record = world.nodes[node].disk.store.meta(MEMBERSHIP_RECORD);
-    record
-        .expect("memory does not fail")
-        .map_or_else(Catalog::default, |bytes| {
-            Machine::read_record(&bytes)
-                .expect("it was written")
-                .catalog
-        })
+    record.expect("memory does not fail").map_or_else(Catalog::default, |bytes| {
+        Machine::read_record(&bytes).expect("it was written").catalog
+    })
 }
 
 /// Whether a catalog remembers a change with this result. A later change may have replaced it, but
 /// nothing removes it from the history.
 fn knows(catalog: &Catalog, change: &CatalogChange, applied: &Applied) -> bool {
     match change {
-        CatalogChange::SetTable {
-            name, definition, ..
-        } => catalog.table(name) == Some(definition),
+        CatalogChange::SetTable { name, definition, .. } => catalog.table(name) == Some(definition),
         CatalogChange::SetReconciler { name, .. } | CatalogChange::RollBack { name, .. } => {
             let mut history = catalog.history(name);
             history.any(|entry| Some(entry.digest) == applied.current)
@@ -204,9 +195,8 @@ fn play(seed: u64) -> Option<String> {
     assert!(acknowledged > 0, "seed {seed} took nothing");
     world.heal();
     let agree = |world: &World| {
-        let catalogs: BTreeSet<u64> = (0..nodes)
-            .filter_map(|node| Some(world.machine(node)?.catalog().digest()))
-            .collect();
+        let catalogs: BTreeSet<u64> =
+            (0..nodes).filter_map(|node| Some(world.machine(node)?.catalog().digest())).collect();
         world.is_settled() && catalogs.len() == 1
     };
     (!world.run_until(PATIENCE_MS, agree)).then(|| "the catalogs differ for good".to_owned())
@@ -225,20 +215,12 @@ fn what_was_taken_is_durable_on_a_majority() {
 #[test]
 #[ignore = "full tier"]
 fn every_broken_variant_of_it_is_found() {
-    for variant in [
-        Variant::PublishedByOne,
-        Variant::OfferUnheld,
-        Variant::AdoptInMemory,
-    ] {
+    for variant in [Variant::PublishedByOne, Variant::OfferUnheld, Variant::AdoptInMemory] {
         let broken = |seed| sabotage::with(variant, || play(seed));
         let found = (0..SEEDS).find_map(|seed| Some((seed, broken(seed)?)));
         let (seed, found) = found.unwrap_or_else(|| panic!("{variant:?} goes unnoticed"));
         println!("{variant:?}, seed {seed}: {found}");
-        assert_eq!(
-            play(seed),
-            None,
-            "seed {seed} fails without {variant:?} too"
-        );
+        assert_eq!(play(seed), None, "seed {seed} fails without {variant:?} too");
     }
 }
 
@@ -260,10 +242,7 @@ fn a_node_that_is_lost_takes_no_upload_along() {
     }
     world.start(0);
     let back = |world: &World| world.nodes[0].disk.shelf.contains(&Digest::of(b"one"));
-    assert!(
-        world.run_until(PATIENCE_MS, back),
-        "and so has the lost one"
-    );
+    assert!(world.run_until(PATIENCE_MS, back), "and so has the lost one");
 }
 
 #[test]
@@ -280,15 +259,9 @@ fn a_minority_changes_nothing_and_says_so() {
         upload("mine", "three"),
         roll_back("mine", None),
         table("t", Some("mine")),
-        CatalogChange::DeleteReconciler {
-            name: "mine".into(),
-        },
+        CatalogChange::DeleteReconciler { name: "mine".into() },
     ] {
-        let unmet = PublishRefused::Unmet {
-            needed: 3,
-            got: 2,
-            may_be_taken: false,
-        };
+        let unmet = PublishRefused::Unmet { needed: 3, got: 2, may_be_taken: false };
         assert_eq!(outcome(&mut world, 0, &change), Some(Err(unmet)));
         assert_eq!(*world.machine(0).expect("it is up").catalog(), before);
         assert_eq!(*world.machine(1).expect("it is up").catalog(), before);
@@ -299,15 +272,12 @@ fn a_minority_changes_nothing_and_says_so() {
     taken(&mut world, 0, &roll_back("mine", Some("one")));
     let current = |world: &World, node: usize| {
         let machine = world.machine(node).expect("it is up");
-        machine
-            .catalog()
-            .reconciler("mine")
-            .map(|known| known.current)
+        machine.catalog().reconciler("mine").map(|known| known.current)
     };
     let rolled = Some(Digest::of(b"one"));
-    assert!(world.run_until(PATIENCE_MS, |world| {
-        (0..5).all(|node| current(world, node) == rolled)
-    }));
+    assert!(
+        world.run_until(PATIENCE_MS, |world| { (0..5).all(|node| current(world, node) == rolled) })
+    );
 }
 
 #[test]
@@ -315,30 +285,15 @@ fn a_majority_that_goes_between_the_rounds_leaves_it_open() {
     let mut world = world(3, 3, 0);
     let change = upload("mine", "one");
     let request = world.publish(0, change, TIMEOUT_MS);
-    while world
-        .machine(0)
-        .expect("it is up")
-        .catalog()
-        .reconciler("mine")
-        .is_none()
-    {
-        assert!(
-            world.now_ms < PATIENCE_MS,
-            "the first round met no majority"
-        );
+    while world.machine(0).expect("it is up").catalog().reconciler("mine").is_none() {
+        assert!(world.now_ms < PATIENCE_MS, "the first round met no majority");
         world.run(1);
     }
     // Its messages are on their way, so they are lost with their receivers.
     world.crash(1);
     world.crash(2);
-    assert!(world.run_until(2 * TIMEOUT_MS, |world| {
-        world.outcomes.contains_key(&request)
-    }));
-    let unmet = PublishRefused::Unmet {
-        needed: 2,
-        got: 1,
-        may_be_taken: true,
-    };
+    assert!(world.run_until(2 * TIMEOUT_MS, |world| { world.outcomes.contains_key(&request) }));
+    let unmet = PublishRefused::Unmet { needed: 2, got: 1, may_be_taken: true };
     assert_eq!(world.outcomes.remove(&request), Some(Err(unmet)));
     world.heal();
     let everywhere = |world: &World| {
@@ -359,9 +314,7 @@ fn one_node_alone_and_nodes_that_join_make_no_difference() {
     assert!(world.run_until(PATIENCE_MS, World::is_settled));
     // The new nodes fetch the modules, from peers some of which lack them, too.
     for node in joining {
-        assert!(world.run_until(PATIENCE_MS, |world| {
-            world.nodes[node].disk.shelf.len() == 2
-        }));
+        assert!(world.run_until(PATIENCE_MS, |world| { world.nodes[node].disk.shelf.len() == 2 }));
     }
     let change = table("t", Some("mine"));
     let applied = match outcome(&mut world, joining[1], &change) {
@@ -381,9 +334,7 @@ fn a_change_that_is_refused_is_refused_at_once() {
     assert!(world.now_ms < asked_ms + 100);
     taken(&mut world, 0, &upload("mine", "one"));
     taken(&mut world, 0, &table("t", Some("mine")));
-    let delete = CatalogChange::DeleteReconciler {
-        name: "mine".into(),
-    };
+    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
     let refused = outcome(&mut world, 0, &delete);
     let Some(Err(PublishRefused::Change(ChangeRefused::InUse { tables, .. }))) = refused else {
         panic!("{refused:?}");
@@ -401,9 +352,7 @@ fn modules_of_no_use_are_let_go_of_and_come_back() {
     let mut world = world(6, 3, 0);
     taken(&mut world, 0, &upload("mine", "one"));
     taken(&mut world, 0, &upload("mine", "two"));
-    let delete = CatalogChange::DeleteReconciler {
-        name: "mine".into(),
-    };
+    let delete = CatalogChange::DeleteReconciler { name: "mine".into() };
     taken(&mut world, 0, &delete);
     let held = |world: &World, node: usize| {
         let machine = world.machine(node).expect("it is up");
@@ -414,7 +363,5 @@ fn modules_of_no_use_are_let_go_of_and_come_back() {
     let gone = |world: &World| (0..3).all(|node| !held(world, node));
     assert!(world.run_until(KEEP_IDLE_MS, gone));
     taken(&mut world, 1, &upload("mine", "one"));
-    assert!(world.run_until(PATIENCE_MS, |world| {
-        (0..3).all(|node| held(world, node))
-    }));
+    assert!(world.run_until(PATIENCE_MS, |world| { (0..3).all(|node| held(world, node)) }));
 }

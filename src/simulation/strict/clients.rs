@@ -93,11 +93,7 @@ fn balance(account: Option<&Item>) -> i64 {
 fn transaction(places: &[Place], parts: impl Iterator<Item = (usize, Ask)>) -> Ask {
     let part = |(account, ask): (usize, Ask)| {
         let (partition, key) = places[REGISTERS + account].clone();
-        Part {
-            partition,
-            key,
-            ask,
-        }
+        Part { partition, key, ask }
     };
     let parts = parts.map(part).collect();
     Ask::Transact(Box::new(Transaction { parts }))
@@ -281,9 +277,7 @@ impl StrictClients {
     fn record(&mut self, client: usize, task: &Task, told: Option<Told>) {
         let ask = match task.ask.clone() {
             Ask::Get | Ask::GetStale => Asked::Get,
-            Ask::Put {
-                value, condition, ..
-            } => Asked::Put { value, condition },
+            Ask::Put { value, condition, .. } => Asked::Put { value, condition },
             Ask::Delete { condition } => Asked::Delete { condition },
             _ => return,
         };

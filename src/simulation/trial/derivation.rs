@@ -109,10 +109,7 @@ fn folded_type(inputs: &[GuestSibling], value: &Option<Bytes>) -> Arc<str> {
 /// The result of a fold of these (at least one), as siblings of a further fold: it carries the
 /// greatest (written-at, dot) among them, as a stored fold does.
 pub fn folded(inputs: &[GuestSibling], value: Option<Bytes>) -> GuestSibling {
-    let newest = inputs
-        .iter()
-        .map(|input| (input.version.written_at_us, input.dot))
-        .max();
+    let newest = inputs.iter().map(|input| (input.version.written_at_us, input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");
     GuestSibling {
         dot,
@@ -143,14 +140,7 @@ impl<'a> Evaluation<'a> {
         without: &'a BTreeSet<Number>,
         instead: &'a BTreeMap<Number, Bytes>,
     ) -> Self {
-        Evaluation {
-            all,
-            guest,
-            asking,
-            without,
-            instead,
-            done: BTreeMap::new(),
-        }
+        Evaluation { all, guest, asking, without, instead, done: BTreeMap::new() }
     }
 
     /// The result of the derivation: none when nothing is left of it. The error is the module's.

@@ -26,11 +26,7 @@ const MAX_AT_ONCE: usize = 24;
 pub enum Finding {
     /// The same writes became two values. `reordered`: only their order differed, which nodes do
     /// not choose.
-    Apart {
-        one: Number,
-        other: Number,
-        reordered: bool,
-    },
+    Apart { one: Number, other: Number, reordered: bool },
     /// A fold gave no value.
     Failed { fold: Number, reason: String },
     /// A data type cannot render a state that it made.
@@ -158,14 +154,8 @@ impl Ledger {
         match &reply {
             GuestReply::Done { value, .. } => {
                 let applies = matches!(made, Made::Applied(_)) && inputs.len() > 1;
-                let number = self.derive(
-                    &request.key,
-                    made,
-                    inputs.clone(),
-                    value.clone(),
-                    here,
-                    at_ms,
-                );
+                let number =
+                    self.derive(&request.key, made, inputs.clone(), value.clone(), here, at_ms);
                 self.working.insert((node, life, job), number);
                 self.compare(number);
                 // The state to which the operation was applied is a fold as well.
@@ -194,9 +184,7 @@ impl Ledger {
         node: Option<usize>,
         at_ms: u64,
     ) {
-        let all_written = inputs
-            .iter()
-            .all(|input| matches!(self.all[*input].made, Made::Written));
+        let all_written = inputs.iter().all(|input| matches!(self.all[*input].made, Made::Written));
         if self.lenient && all_written {
             self.figures.refused += 1;
             return;
@@ -234,22 +222,12 @@ impl Ledger {
                 }
             }
             Made::Written | Made::Folded | Made::FoldedAsListed => {
-                let siblings: Vec<GuestSibling> = inputs
-                    .iter()
-                    .map(|input| self.all[*input].sibling.clone())
-                    .collect();
+                let siblings: Vec<GuestSibling> =
+                    inputs.iter().map(|input| self.all[*input].sibling.clone()).collect();
                 folded(&siblings, value)
             }
         };
-        self.all.push(Derived {
-            item: item.clone(),
-            made,
-            inputs,
-            writes,
-            sibling,
-            node,
-            at_ms,
-        });
+        self.all.push(Derived { item: item.clone(), made, inputs, writes, sibling, node, at_ms });
         number
     }
 
@@ -257,12 +235,8 @@ impl Ledger {
     fn number_of(&mut self, item: &ItemKey, sibling: &GuestSibling, at_ms: u64) -> Option<Number> {
         let version = &sibling.version;
         if version.stands_for.is_some() {
-            let face = (
-                item.clone(),
-                version.stands_for,
-                version.written_at_us,
-                version.value.clone(),
-            );
+            let face =
+                (item.clone(), version.stands_for, version.written_at_us, version.value.clone());
             return self.by_face.get(&face).copied().flatten();
         }
         // A dot that was planned but never stored names another write the next time. So only
@@ -315,12 +289,8 @@ impl Ledger {
             }
             // If the dot named another version before, that was planned and never stored.
             self.by_dot.insert(dot, made);
-            let face = (
-                key.clone(),
-                version.stands_for,
-                version.written_at_us,
-                version.value.clone(),
-            );
+            let face =
+                (key.clone(), version.stands_for, version.written_at_us, version.value.clone());
             let writes = &self.all[made].writes;
             let entry = self.by_face.entry(face).or_insert(Some(made));
             let same = entry.is_some_and(|known| self.all[known].writes == *writes);
@@ -351,17 +321,11 @@ impl Ledger {
 
     /// Compares a version with every other one that has the same writes.
     fn compare(&mut self, number: Number) {
-        let (item, writes) = (
-            self.all[number].item.clone(),
-            self.all[number].writes.clone(),
-        );
+        let (item, writes) = (self.all[number].item.clone(), self.all[number].writes.clone());
         if writes.len() < 2 || self.finding.is_some() {
             return;
         }
-        let known = *self
-            .by_writes
-            .entry((item.clone(), writes.clone()))
-            .or_insert(number);
+        let known = *self.by_writes.entry((item.clone(), writes.clone())).or_insert(number);
         if known != number && !self.agree(known, number) {
             return;
         }
@@ -398,10 +362,8 @@ impl Ledger {
         inputs: Vec<Number>,
         at_ms: u64,
     ) -> Result<Number, Option<String>> {
-        let mut siblings: Vec<GuestSibling> = inputs
-            .iter()
-            .map(|input| self.all[*input].sibling.clone())
-            .collect();
+        let mut siblings: Vec<GuestSibling> =
+            inputs.iter().map(|input| self.all[*input].sibling.clone()).collect();
         if !matches!(made, Made::FoldedAsListed) {
             siblings.sort_by_key(|sibling| sibling.dot);
         }
@@ -423,11 +385,7 @@ impl Ledger {
             return true;
         }
         let reordered = matches!(self.all[other].made, Made::FoldedAsListed);
-        self.find(Finding::Apart {
-            one,
-            other,
-            reordered,
-        });
+        self.find(Finding::Apart { one, other, reordered });
         false
     }
 }

@@ -114,17 +114,9 @@ impl ClusterPlan {
     /// together would hide.
     pub fn of_seed(seed: u64, nodes: usize, lasts_ms: u64) -> Self {
         let mut dice = Dice::from_seed(seed ^ 0x7472_6961_6c21_2121);
-        let faults = FAULTS
-            .into_iter()
-            .filter(|_| dice.next_u64().is_multiple_of(2));
+        let faults = FAULTS.into_iter().filter(|_| dice.next_u64().is_multiple_of(2));
         let faults = faults.fold(FaultSet::NONE, FaultSet::with);
-        ClusterPlan {
-            seed,
-            nodes,
-            lasts_ms,
-            faults,
-            story: false,
-        }
+        ClusterPlan { seed, nodes, lasts_ms, faults, story: false }
     }
 
     /// The clusters of a trial with this total length.
@@ -235,10 +227,7 @@ fn asking(subject: &Subject) -> Asking {
 pub fn play(subject: &Subject, plan: ClusterPlan) -> Played {
     let ledger = Ledger::new(subject.guest.clone(), asking(subject), subject.lenient);
     let ledger = Box::new(ledger);
-    let scene = Scene {
-        tables: Rc::new(propose(subject)),
-        ledger: Some(ledger),
-    };
+    let scene = Scene { tables: Rc::new(propose(subject)), ledger: Some(ledger) };
     let settings: Settings = SimulationPlan::new(Tempo::Hectic, plan.nodes).settings;
     let mut run = Run {
         subject,
@@ -316,12 +305,7 @@ impl Run<'_> {
             let id = self.world.table_id(item.table)?;
             Some(ItemKey::new(id, &item.key, None))
         });
-        Violation {
-            invariant: 2,
-            item,
-            at_ms: self.world.now_ms,
-            what,
-        }
+        Violation { invariant: 2, item, at_ms: self.world.now_ms, what }
     }
 
     fn live(&mut self, nemesis: &mut Option<Nemesis>) -> Result<(), Violation> {
@@ -329,12 +313,8 @@ impl Run<'_> {
             return Err(self.violation(None, "no cluster formed".to_owned()));
         }
         let plan = self.plan;
-        let nemesis = nemesis.insert(Nemesis::new(
-            plan.seed,
-            plan.faults,
-            PACE_MS,
-            &mut self.world,
-        ));
+        let nemesis =
+            nemesis.insert(Nemesis::new(plan.seed, plan.faults, PACE_MS, &mut self.world));
         let until_ms = self.world.now_ms + plan.lasts_ms;
         while self.world.now_ms < until_ms {
             nemesis.act(&mut self.world);
@@ -386,9 +366,7 @@ impl Run<'_> {
             (_, ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType) => {
                 Ask::Operate { operation: sample }
             }
-            (2, ModuleKind::Reconciler) => Ask::Delete {
-                client: Some(context),
-            },
+            (2, ModuleKind::Reconciler) => Ask::Delete { client: Some(context) },
             (_, ModuleKind::Reconciler) => Ask::Put {
                 client: context,
                 content_type: content_type(&sample).into(),
@@ -399,12 +377,7 @@ impl Run<'_> {
         let writes = !matches!(ask, Ask::Get { .. });
         let (r, w) = (1 + self.below(3) as u32, 1 + self.below(3) as u32);
         let Item { table, key } = &self.items[item];
-        let id = self.world.ask(node, table, key, |request| ItemRequest {
-            ask,
-            r,
-            w,
-            ..request
-        });
+        let id = self.world.ask(node, table, key, |request| ItemRequest { ask, r, w, ..request });
         self.asked += u64::from(writes);
         self.pending.insert(id, (client, item, writes));
     }
@@ -440,13 +413,11 @@ impl Run<'_> {
             timeout_ms: 10_000,
             ..request
         });
-        self.world
-            .run_until(READ_MS, |world| world.responses.contains_key(&id));
+        self.world.run_until(READ_MS, |world| world.responses.contains_key(&id));
         match self.world.responses.remove(&id) {
-            None | Some(Response::Refused(_)) => Err(self.violation(
-                Some(item),
-                "a read of a healed cluster was refused".to_owned(),
-            )),
+            None | Some(Response::Refused(_)) => {
+                Err(self.violation(Some(item), "a read of a healed cluster was refused".to_owned()))
+            }
             Some(response) => Ok(response),
         }
     }
@@ -488,9 +459,7 @@ impl Run<'_> {
         let at_ms = self.world.now_ms;
         let orders: Vec<u64> = (0..64).map(|_| self.dice.next_u64()).collect();
         let ledger = self.ledger();
-        let numbers = set
-            .siblings()
-            .map(|(dot, version)| ledger.version(dot, version));
+        let numbers = set.siblings().map(|(dot, version)| ledger.version(dot, version));
         let Some(numbers) = numbers.collect::<Option<Vec<Number>>>() else {
             return;
         };

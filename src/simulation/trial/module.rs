@@ -122,13 +122,7 @@ pub fn subject(
     let call = Call::new("trial", &key, MAX_OUTPUT_BYTES);
     let accepts = |sample: &Bytes| {
         let alone = GuestSibling {
-            dot: Dot {
-                actor: Actor {
-                    node: NodeId(1),
-                    epoch: Epoch(0),
-                },
-                counter: 1,
-            },
+            dot: Dot { actor: Actor { node: NodeId(1), epoch: Epoch(0) }, counter: 1 },
             version: Version::new(Some(sample.clone()), super::content_type(sample).into(), 1),
         };
         match kind {
@@ -147,9 +141,6 @@ pub fn subject(
         eager: loaded.description().eager,
         pool,
         lenient,
-        guest: Rc::new(Sandboxed {
-            sandbox: sandbox.clone(),
-            loaded: loaded.clone(),
-        }),
+        guest: Rc::new(Sandboxed { sandbox: sandbox.clone(), loaded: loaded.clone() }),
     })
 }

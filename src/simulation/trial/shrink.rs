@@ -33,12 +33,7 @@ fn is_alike(one: &Option<Trouble>, other: &Option<Trouble>) -> bool {
     use Finding::{Apart, Failed, Unshown};
     match (one, other) {
         (Some(Trouble::Module(one)), Some(Trouble::Module(other))) => match (one, other) {
-            (
-                Apart { reordered: one, .. },
-                Apart {
-                    reordered: other, ..
-                },
-            ) => one == other,
+            (Apart { reordered: one, .. }, Apart { reordered: other, .. }) => one == other,
             (Failed { .. }, Failed { .. }) | (Unshown { .. }, Unshown { .. }) => true,
             _ => false,
         },
@@ -63,24 +58,15 @@ pub fn shrink(subject: &Subject, plan: ClusterPlan, played: Played) -> (ClusterP
         }
     };
     // A run without any fault is the plainest.
-    let calm = ClusterPlan {
-        faults: super::FaultSet::NONE,
-        ..least
-    };
+    let calm = ClusterPlan { faults: super::FaultSet::NONE, ..least };
     attempt(&mut least, &mut best, calm);
     for kind in least.faults.kinds().collect::<Vec<_>>() {
-        let fewer = ClusterPlan {
-            faults: least.faults.without(kind),
-            ..least
-        };
+        let fewer = ClusterPlan { faults: least.faults.without(kind), ..least };
         attempt(&mut least, &mut best, fewer);
     }
     let mut step_ms = least.lasts_ms / 2;
     while step_ms > 0 && step_ms >= plan.lasts_ms / 64 {
-        let shorter = ClusterPlan {
-            lasts_ms: least.lasts_ms - step_ms,
-            ..least
-        };
+        let shorter = ClusterPlan { lasts_ms: least.lasts_ms - step_ms, ..least };
         attempt(&mut least, &mut best, shorter);
         step_ms = (step_ms / 2).min(least.lasts_ms / 2);
     }
@@ -104,14 +90,7 @@ pub(super) fn evaluate(
     without: &BTreeSet<Number>,
     instead: &BTreeMap<Number, Bytes>,
 ) -> Result<Option<GuestSibling>, String> {
-    Evaluation::new(
-        &ledger.all,
-        &*ledger.guest,
-        &ledger.asking,
-        without,
-        instead,
-    )
-    .of(number)
+    Evaluation::new(&ledger.all, &*ledger.guest, &ledger.asking, without, instead).of(number)
 }
 
 /// Whether the finding still stands.
@@ -185,10 +164,5 @@ pub(super) fn essence(ledger: &Ledger, finding: &Finding, pool: &[Bytes]) -> Ess
             };
         }
     }
-    Essence {
-        without,
-        instead,
-        writes: writes.into_iter().collect(),
-        of,
-    }
+    Essence { without, instead, writes: writes.into_iter().collect(), of }
 }

@@ -79,10 +79,7 @@ pub fn shown(value: &[u8]) -> String {
 }
 
 fn shown_sibling(sibling: &Option<GuestSibling>) -> String {
-    match sibling
-        .as_ref()
-        .and_then(|sibling| sibling.version.value.as_deref())
-    {
+    match sibling.as_ref().and_then(|sibling| sibling.version.value.as_deref()) {
         Some(value) => shown(value),
         None => "deleted".to_owned(),
     }
@@ -109,12 +106,7 @@ pub fn story(subject: &Subject, played: &Played, nodes: usize) -> Option<Story> 
     };
     let ledger = &*played.ledger;
     let essence = essence(ledger, finding, &subject.pool);
-    let teller = Teller {
-        names: names(&essence.writes),
-        ledger,
-        essence: &essence,
-        nodes,
-    };
+    let teller = Teller { names: names(&essence.writes), ledger, essence: &essence, nodes };
     Some(teller.story(finding))
 }
 
@@ -127,11 +119,7 @@ fn names(writes: &[Number]) -> BTreeMap<Number, String> {
             round => format!("{letter}{round}"),
         }
     };
-    writes
-        .iter()
-        .enumerate()
-        .map(|(place, write)| (*write, name(place)))
-        .collect()
+    writes.iter().enumerate().map(|(place, write)| (*write, name(place))).collect()
 }
 
 struct Teller<'a> {
@@ -151,11 +139,9 @@ impl Teller<'_> {
                 Some(self.law(*one, *other)),
                 vec![self.path(*one), self.path(*other)],
             ),
-            Finding::Failed { fold, .. } => (
-                "a fold gave no value".to_owned(),
-                Some("closed"),
-                vec![self.path(*fold)],
-            ),
+            Finding::Failed { fold, .. } => {
+                ("a fold gave no value".to_owned(), Some("closed"), vec![self.path(*fold)])
+            }
             Finding::Unshown { state, reason } => {
                 let mut path = self.path(*state);
                 path.gave = format!("{}, which cannot be shown: {reason}", path.gave);
@@ -169,12 +155,7 @@ impl Teller<'_> {
             headline,
             law,
             item: key.escape_ascii().to_string(),
-            steps: self
-                .essence
-                .writes
-                .iter()
-                .map(|write| self.step(*write))
-                .collect(),
+            steps: self.essence.writes.iter().map(|write| self.step(*write)).collect(),
             paths,
             of_writes: self.essence.of,
         }
@@ -209,9 +190,7 @@ impl Teller<'_> {
     }
 
     fn sibling(&self, number: Number) -> Result<Option<GuestSibling>, String> {
-        let Essence {
-            without, instead, ..
-        } = self.essence;
+        let Essence { without, instead, .. } = self.essence;
         evaluate(self.ledger, number, without, instead)
     }
 
@@ -255,9 +234,7 @@ impl Teller<'_> {
     /// Whether the inputs are the writes themselves, without a fold among them.
     fn is_at_once(&self, number: Number) -> bool {
         let inputs = &self.ledger.all[number].inputs;
-        inputs
-            .iter()
-            .all(|input| self.ledger.all[*input].is_write())
+        inputs.iter().all(|input| self.ledger.all[*input].is_write())
     }
 
     fn path(&self, number: Number) -> Path {
@@ -322,20 +299,13 @@ impl Story {
     /// The finding in lines for people.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
-        let width = self
-            .steps
-            .iter()
-            .map(|step| step.does.chars().count())
-            .max();
+        let width = self.steps.iter().map(|step| step.does.chars().count()).max();
         for step in &self.steps {
             let does = &step.does;
             let line = match &step.gives {
-                None => format!(
-                    "  {}  {}  {:>9}  {does}",
-                    step.name,
-                    step.node,
-                    seconds(step.at_ms)
-                ),
+                None => {
+                    format!("  {}  {}  {:>9}  {does}", step.name, step.node, seconds(step.at_ms))
+                }
                 Some(gives) => format!(
                     "  {}  {}  {:>9}  {does:width$}  →  {gives}",
                     step.name,
@@ -349,16 +319,8 @@ impl Story {
         if !self.steps.is_empty() && !self.paths.is_empty() {
             lines.push(String::new());
         }
-        let place = self
-            .paths
-            .iter()
-            .map(|path| path.place.chars().count())
-            .max();
-        let expression = self
-            .paths
-            .iter()
-            .map(|path| path.expression.chars().count())
-            .max();
+        let place = self.paths.iter().map(|path| path.place.chars().count()).max();
+        let expression = self.paths.iter().map(|path| path.expression.chars().count()).max();
         let (place, expression) = (place.unwrap_or(0), expression.unwrap_or(0));
         for path in &self.paths {
             lines.push(format!(
@@ -409,12 +371,7 @@ fn difference(one: &str, other: &str) -> Option<(usize, usize)> {
     }
     let same = one.iter().zip(&other).take_while(|(a, b)| a == b).count();
     let rest = one.len().min(other.len()) - same;
-    let tail = one
-        .iter()
-        .rev()
-        .zip(other.iter().rev())
-        .take(rest)
-        .take_while(|(a, b)| a == b)
-        .count();
+    let tail =
+        one.iter().rev().zip(other.iter().rev()).take(rest).take_while(|(a, b)| a == b).count();
     Some((same, (other.len() - same - tail).max(1)))
 }

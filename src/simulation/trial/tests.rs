@@ -42,37 +42,27 @@ fn native(
         digest,
         kind,
         eager: false,
-        pool: pool
-            .iter()
-            .map(|text| Bytes::copy_from_slice(text.as_bytes()))
-            .collect(),
+        pool: pool.iter().map(|text| Bytes::copy_from_slice(text.as_bytes())).collect(),
         lenient: false,
     }
 }
 
 /// A reconciler that folds two or more siblings with this function.
 fn folding(fold: impl Fn(&[GuestSibling]) -> Option<Vec<u8>> + 'static) -> Subject {
-    native(
-        ModuleKind::Reconciler,
-        Digest::of(b"mistake"),
-        &["1", "2", "3", "10"],
-        move |request| GuestReply::Done {
+    native(ModuleKind::Reconciler, Digest::of(b"mistake"), &["1", "2", "3", "10"], move |request| {
+        GuestReply::Done {
             value: match &request.siblings[..] {
                 [only] => only.version.value.clone(),
                 siblings => fold(siblings).map(Bytes::from),
             },
             view: None,
-        },
-    )
+        }
+    })
 }
 
 fn numbers(siblings: &[GuestSibling]) -> Vec<i64> {
-    let values = siblings
-        .iter()
-        .filter_map(|sibling| sibling.version.value.as_ref());
-    values
-        .map(|value| String::from_utf8_lossy(value).parse().expect("a number"))
-        .collect()
+    let values = siblings.iter().filter_map(|sibling| sibling.version.value.as_ref());
+    values.map(|value| String::from_utf8_lossy(value).parse().expect("a number")).collect()
 }
 
 /// Plays clusters until one fails, and reduces the finding.
@@ -82,10 +72,7 @@ fn found(subject: &Subject) -> (ClusterPlan, Played, Story) {
         let played = play(subject, plan);
         if played.trouble.is_some() {
             let control = play(&lawful_lines(), plan);
-            assert!(
-                control.trouble.is_none(),
-                "seed {seed} fails with a lawful module too"
-            );
+            assert!(control.trouble.is_none(), "seed {seed} fails with a lawful module too");
             let (plan, played) = shrink(subject, plan, played);
             let story = story(subject, &played, plan.nodes).expect("it failed");
             println!("{}\n{}\n", story.headline, story.lines().join("\n"));
@@ -100,11 +87,7 @@ fn diverges(subject: &Subject, laws: &[&str], most_writes: usize) {
     assert!(matches!(played.trouble, Some(Trouble::Module(_))));
     let law = story.law.expect("a law");
     assert!(laws.contains(&law), "{law} instead of {laws:?}");
-    assert!(
-        story.steps.len() <= most_writes,
-        "{} writes: {story:?}",
-        story.steps.len()
-    );
+    assert!(story.steps.len() <= most_writes, "{} writes: {story:?}", story.steps.len());
     let [one, other] = &story.paths[..] else {
         panic!("two paths: {story:?}");
     };
@@ -120,11 +103,7 @@ fn converges(subject: &Subject, seeds: std::ops::Range<u64>, lasts_ms: u64) {
         let played = play(subject, plan);
         if played.trouble.is_some() {
             let story = story(subject, &played, plan.nodes).expect("it failed");
-            panic!(
-                "seed {seed}: {}\n{}",
-                story.headline,
-                story.lines().join("\n")
-            );
+            panic!("seed {seed}: {}\n{}", story.headline, story.lines().join("\n"));
         }
         assert!(played.acknowledged > 20, "seed {seed} shows nothing");
         assert!(played.figures.folds > 3, "{:?}", played.figures);
@@ -145,12 +124,7 @@ fn lawful_lines() -> Subject {
 #[test]
 fn lawful_folds_and_data_types_converge() {
     converges(&lawful_lines(), 0..4, LASTS_MS);
-    let counter = native(
-        ModuleKind::DataType,
-        COUNTER,
-        &["1", "-2", "10"],
-        NativeGuests::answer,
-    );
+    let counter = native(ModuleKind::DataType, COUNTER, &["1", "-2", "10"], NativeGuests::answer);
     converges(&counter, 4..8, LASTS_MS);
 }
 
@@ -199,34 +173,26 @@ fn dropped_tombstones_diverge() {
 
 #[test]
 fn a_counter_that_counts_twice_diverges() {
-    let twice = native(
-        ModuleKind::DataType,
-        Digest::of(b"twice"),
-        &["1", "2"],
-        |request| {
-            let mut sum: i64 = numbers(&request.siblings).iter().sum();
-            if let Some(operation) = &request.operation {
-                sum += numbers(&[GuestSibling {
-                    dot: operation.dot,
-                    version: crate::protocol::siblings::Version {
-                        value: Some(operation.body.clone()),
-                        content_type: "".into(),
-                        written_at_us: 0,
-                        stands_for: None,
-                        expires: None,
-                    },
-                }])[0];
-            }
-            let state = Bytes::from(sum.to_string());
-            GuestReply::Done {
-                view: Some(View {
-                    body: state.clone(),
-                    content_type: "text/plain".into(),
-                }),
-                value: Some(state),
-            }
-        },
-    );
+    let twice = native(ModuleKind::DataType, Digest::of(b"twice"), &["1", "2"], |request| {
+        let mut sum: i64 = numbers(&request.siblings).iter().sum();
+        if let Some(operation) = &request.operation {
+            sum += numbers(&[GuestSibling {
+                dot: operation.dot,
+                version: crate::protocol::siblings::Version {
+                    value: Some(operation.body.clone()),
+                    content_type: "".into(),
+                    written_at_us: 0,
+                    stands_for: None,
+                    expires: None,
+                },
+            }])[0];
+        }
+        let state = Bytes::from(sum.to_string());
+        GuestReply::Done {
+            view: Some(View { body: state.clone(), content_type: "text/plain".into() }),
+            value: Some(state),
+        }
+    });
     diverges(&twice, &["order-free", "data-type"], 3);
 }
 
@@ -300,10 +266,7 @@ fn the_same_seed_gives_the_same_trial() {
 #[test]
 fn trials_are_cut_into_clusters_with_seeds_of_their_own() {
     let plans = ClusterPlan::rounds(7, 3, 2 * super::ROUND_MS + 1);
-    let seeds: Vec<(u64, u64)> = plans
-        .iter()
-        .map(|plan| (plan.seed, plan.lasts_ms))
-        .collect();
+    let seeds: Vec<(u64, u64)> = plans.iter().map(|plan| (plan.seed, plan.lasts_ms)).collect();
     assert_eq!(seeds, [(7, super::ROUND_MS), (8, super::ROUND_MS), (9, 1)]);
     let faults: Vec<FaultSet> = plans.iter().map(|plan| plan.faults).collect();
     assert_ne!(faults[0], faults[1]);

@@ -56,15 +56,10 @@ impl Changes {
         self.heads[file as usize] = other.heads[file as usize];
         self.by_number.retain(|(_, of, _), _| *of != file);
         let theirs = other.by_number.iter().filter(|((_, of, _), _)| *of == file);
-        self.by_number
-            .extend(theirs.map(|(of, change)| (*of, change.clone())));
+        self.by_number.extend(theirs.map(|(of, change)| (*of, change.clone())));
         self.agreed.retain(|(of, ..), _| file_of(*of) != file);
-        let theirs = other
-            .agreed
-            .iter()
-            .filter(|((of, ..), _)| file_of(*of) == file);
-        self.agreed
-            .extend(theirs.map(|(of, places)| (*of, *places)));
+        let theirs = other.agreed.iter().filter(|((of, ..), _)| file_of(*of) == file);
+        self.agreed.extend(theirs.map(|(of, places)| (*of, *places)));
         if file == 0 {
             self.turns = other.turns.clone();
         }
@@ -110,10 +105,7 @@ impl Changes {
                 *of != table || *sequence > floor[*file as usize]
             });
         }
-        Reached {
-            log: 0,
-            after: self.heads.to_vec(),
-        }
+        Reached { log: 0, after: self.heads.to_vec() }
     }
 
     pub fn note_agreed(&mut self, log: u64, period: u64, agreed: Vec<Agreed>) {
@@ -127,8 +119,7 @@ impl Changes {
                 self.agreed.remove(&of);
             }
         }
-        self.agreed
-            .retain(|_, (_, at)| at.saturating_add(TURNS + 1) >= period);
+        self.agreed.retain(|_, (_, at)| at.saturating_add(TURNS + 1) >= period);
     }
 
     /// The numbers after which a reader goes on; none if some of the changes since then are not
@@ -178,10 +169,7 @@ impl Snapshot {
             return StoreReply::Changes(None);
         };
         let (mut rows, mut bytes) = (Vec::new(), 0);
-        let reached = |after: Heads| Reached {
-            log,
-            after: after.to_vec(),
-        };
+        let reached = |after: Heads| Reached { log, after: after.to_vec() };
         for file in 0..FILES {
             let place = &mut after[file as usize];
             let first = (ask.table, file, *place + 1);
@@ -190,11 +178,7 @@ impl Snapshot {
                 if rows.len() >= ask.limit as usize || bytes >= max_bytes {
                     let reached = reached(after);
                     let done = false;
-                    return StoreReply::Changes(Some(Stretch {
-                        rows,
-                        reached,
-                        done,
-                    }));
+                    return StoreReply::Changes(Some(Stretch { rows, reached, done }));
                 }
                 *place = *sequence;
                 if !ask.partitions.contain(*partition) {
@@ -212,21 +196,13 @@ impl Snapshot {
                     Some(kept) => (kept.state, kept.row.set.clone()),
                 };
                 bytes += set.room_bytes();
-                rows.push(Row {
-                    key: key.clone(),
-                    state,
-                    set,
-                });
+                rows.push(Row { key: key.clone(), state, set });
             }
             *place = (*place).max(changes.heads[file as usize]);
             if broken(Variant::PlaceOutrunsCommit) {
                 *place += 8;
             }
         }
-        StoreReply::Changes(Some(Stretch {
-            rows,
-            reached: reached(after),
-            done: true,
-        }))
+        StoreReply::Changes(Some(Stretch { rows, reached: reached(after), done: true }))
     }
 }

@@ -45,8 +45,7 @@ impl Snapshot {
             if let Some(older) = self.sequences.insert(named, sequence) {
                 self.hints.remove(&older);
             }
-            self.hints
-                .insert(sequence, (target, partition, key.clone()));
+            self.hints.insert(sequence, (target, partition, key.clone()));
         }
     }
 
@@ -77,10 +76,7 @@ impl Snapshot {
             let kept = self.rows.get(&(*partition, key.clone()));
             let row = sound_or_corrupt(kept, key, damaged).ok()?;
             Some(Hint {
-                id: HintId {
-                    file: file_of(*partition),
-                    sequence,
-                },
+                id: HintId { file: file_of(*partition), sequence },
                 partition: *partition,
                 key: key.clone(),
                 row: row.map(|kept| kept.row.clone()),

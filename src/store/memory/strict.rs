@@ -62,8 +62,7 @@ impl Kin {
             self.damaged.remove(key);
         }
         let answers = copied.answers.iter().cloned();
-        self.answers
-            .extend(answers.map(|answer| (answer.name, answer)));
+        self.answers.extend(answers.map(|answer| (answer.name, answer)));
     }
 
     /// A part of the items or answers, see `StrictRequest::Page`.
@@ -137,10 +136,7 @@ impl Kin {
 
     fn damaged(&self, after: Option<&ItemKey>) -> StrictReply {
         let damaged = self.damaged.iter().filter(|key| Some(*key) > after);
-        StrictReply::Damaged {
-            keys: damaged.cloned().collect(),
-            reached: None,
-        }
+        StrictReply::Damaged { keys: damaged.cloned().collect(), reached: None }
     }
 
     fn changes(&self, of: (TableId, Option<Version>), most: (u32, u32)) -> StrictReply {
@@ -172,8 +168,7 @@ impl Kin {
             rows.store(applied, &self.group.state.followed);
         }
         let forgotten_us = self.group.state.forgotten_us;
-        self.answers
-            .retain(|_, answer| answer.sent_us >= forgotten_us);
+        self.answers.retain(|_, answer| answer.sent_us >= forgotten_us);
         let trim_before = commit.trim_before.min(self.group.state.applied.0 + 1);
         while self.first < trim_before && self.log.pop_front().is_some() {
             self.first += 1;
@@ -185,18 +180,12 @@ impl Kin {
 impl Strict {
     /// A store that has nothing yet.
     pub fn new(life: u64) -> Self {
-        Strict {
-            life,
-            ..Strict::default()
-        }
+        Strict { life, ..Strict::default() }
     }
 
     /// Whether a request changes something.
     pub fn is_change(request: &StrictRequest) -> bool {
-        matches!(
-            request,
-            StrictRequest::Note { .. } | StrictRequest::Commit(_)
-        )
+        matches!(request, StrictRequest::Note { .. } | StrictRequest::Commit(_))
     }
 
     /// All that a node needs when it starts.
@@ -207,11 +196,7 @@ impl Strict {
             let tail = tail.map(|entry| Entry::clone(entry)).collect();
             kin.group.saved(*partition, kin.first, tail)
         });
-        Kept {
-            life: self.life,
-            founding: self.founding.clone(),
-            groups: groups.collect(),
-        }
+        Kept { life: self.life, founding: self.founding.clone(), groups: groups.collect() }
     }
 
     fn kin(&self, group: Partition) -> Result<&Kin, StoreError> {
@@ -233,11 +218,7 @@ impl Strict {
 
     pub fn carry_out(&mut self, request: StrictRequest) -> Result<StrictReply, StoreError> {
         match request {
-            StrictRequest::Note {
-                founding,
-                groups,
-                offset,
-            } => {
+            StrictRequest::Note { founding, groups, offset } => {
                 self.founding = Some(founding);
                 for (partition, members) in groups {
                     self.groups.entry(partition).or_insert_with(|| Kin {
@@ -263,19 +244,13 @@ impl Strict {
                     answer: name.and_then(|name| kin.answers.get(&name).cloned()),
                 })
             }
-            StrictRequest::Entries {
-                group,
-                from,
-                max_bytes,
-            } => Ok(self.kin(group)?.entries(from, max_bytes)),
+            StrictRequest::Entries { group, from, max_bytes } => {
+                Ok(self.kin(group)?.entries(from, max_bytes))
+            }
             StrictRequest::Ends { from_us, limit } => {
                 Ok(StrictReply::Ends(self.ends(from_us, limit)))
             }
-            StrictRequest::Page {
-                group,
-                from,
-                max_bytes,
-            } => {
+            StrictRequest::Page { group, from, max_bytes } => {
                 let page = self.kin(group)?.page(&from, max_bytes)?;
                 Ok(StrictReply::Page(Box::new(page)))
             }
@@ -287,13 +262,9 @@ impl Strict {
             }
             StrictRequest::Damaged { group, after } => Ok(self.kin(group)?.damaged(after.as_ref())),
             StrictRequest::List { group, listing } => self.kin(group)?.list(&listing),
-            StrictRequest::Changes {
-                group,
-                table,
-                after,
-                limit,
-                max_bytes,
-            } => Ok(self.kin(group)?.changes((table, after), (limit, max_bytes))),
+            StrictRequest::Changes { group, table, after, limit, max_bytes } => {
+                Ok(self.kin(group)?.changes((table, after), (limit, max_bytes)))
+            }
         }
     }
 

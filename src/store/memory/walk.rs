@@ -13,9 +13,7 @@ use crate::protocol::siblings::SiblingSet;
 use crate::row::deleted_us;
 
 fn value_bytes(set: &SiblingSet) -> usize {
-    set.siblings()
-        .map(|(_, version)| version.value.as_ref().map_or(0, |value| value.len()))
-        .sum()
+    set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, |value| value.len())).sum()
 }
 
 fn leaf(key: &ItemKey, kept: &Kept, damaged: &mut u64) -> Leaf {

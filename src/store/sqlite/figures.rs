@@ -17,11 +17,7 @@ impl SqliteStore {
             changes: shared.changes.load(Ordering::Relaxed),
             damaged_rows: shared.damaged.load(Ordering::Relaxed),
             unfiled_rows: shared.unfiled.iter().map(|of| of.count() as u64).sum(),
-            room_bytes: shared
-                .room_bytes
-                .iter()
-                .map(|room| room.load(Ordering::Relaxed))
-                .sum(),
+            room_bytes: shared.room_bytes.iter().map(|room| room.load(Ordering::Relaxed)).sum(),
             log_bytes: (0..shared.files)
                 .map(|number| file::log_path(&self.data_dir, number))
                 // A closed store has no logs.

@@ -118,11 +118,7 @@ mod tests {
         let (one, other, mib) = (key(b"one"), key(b"other"), 1 << 20);
         let seen = || {
             let most = heavy.heaviest(TableId(1));
-            (
-                heavy.weight(&one) >> 20,
-                heavy.weight(&other) >> 20,
-                most >> 20,
-            )
+            (heavy.weight(&one) >> 20, heavy.weight(&other) >> 20, most >> 20)
         };
         heavy.set(&one, 100);
         assert_eq!(seen(), (0, 0, 0));

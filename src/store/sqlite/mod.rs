@@ -190,10 +190,7 @@ impl SqliteStore {
     fn open_one(options: Options, kind: Kind) -> Result<Arc<Self>, OpenError> {
         let dir = &options.data_dir;
         let lock = lock(dir)?;
-        let Opened {
-            files: opened,
-            replaced,
-        } = open_files(&options)?;
+        let Opened { files: opened, replaced } = open_files(&options)?;
         if replaced {
             tracing::warn!(
                 "the store lacks items that it once held until the peers have sent them"
@@ -393,27 +390,16 @@ impl SqliteStore {
     }
 
     fn survey(&self, partition: Partition, survey: Survey, done: Done) {
-        self.ask(Query::Survey {
-            partition,
-            survey,
-            answer: Answer(Some(done)),
-        });
+        self.ask(Query::Survey { partition, survey, answer: Answer(Some(done)) });
     }
 
     fn ask(&self, query: Query) {
         let queue = match &query {
-            Query::Survey {
-                survey: Survey::Scan(scan),
-                ..
-            } if scan.urgent => &self.queries,
-            Query::Survey {
-                survey: Survey::List(listing),
-                ..
-            } if !listing.background => &self.queries,
-            Query::Survey {
-                survey: Survey::Changes { .. },
-                ..
-            } => &self.queries,
+            Query::Survey { survey: Survey::Scan(scan), .. } if scan.urgent => &self.queries,
+            Query::Survey { survey: Survey::List(listing), .. } if !listing.background => {
+                &self.queries
+            }
+            Query::Survey { survey: Survey::Changes { .. }, .. } => &self.queries,
             Query::Survey { .. } => &self.surveys,
             _ => &self.queries,
         };
@@ -479,11 +465,8 @@ impl SqliteStore {
                 tracing::error!("a reading thread had panicked");
             }
         }
-        let writers: Vec<Option<Database>> = threads
-            .writers
-            .into_iter()
-            .map(|thread| thread.join().ok().flatten())
-            .collect();
+        let writers: Vec<Option<Database>> =
+            threads.writers.into_iter().map(|thread| thread.join().ok().flatten()).collect();
         if let Some(thread) = threads.checkpointer
             && thread.join().is_err()
         {
@@ -529,16 +512,9 @@ impl Store for SqliteStore {
             }
             StoreRequest::Read { partition, key } => (*partition, key, Part::Whole),
             StoreRequest::ReadState { partition, key } => (*partition, key, Part::State),
-            StoreRequest::Recall {
-                partition,
-                key,
-                once,
-                brief,
-            } => (
-                *partition,
-                key,
-                self.shared.recall(*partition, *once, *brief),
-            ),
+            StoreRequest::Recall { partition, key, once, brief } => {
+                (*partition, key, self.shared.recall(*partition, *once, *brief))
+            }
             _ => return None,
         };
         self.here.read(partition, key, part)
@@ -546,18 +522,12 @@ impl Store for SqliteStore {
 
     fn weight(&self, key: &ItemKey) -> u64 {
         let strict = self.strict.get().map(|store| store.weight(key));
-        self.shared
-            .heavy
-            .weight(key)
-            .max(strict.unwrap_or_default())
+        self.shared.heavy.weight(key).max(strict.unwrap_or_default())
     }
 
     fn heaviest(&self, table: TableId) -> u64 {
         let strict = self.strict.get().map(|store| store.heaviest(table));
-        self.shared
-            .heavy
-            .heaviest(table)
-            .max(strict.unwrap_or_default())
+        self.shared.heavy.heaviest(table).max(strict.unwrap_or_default())
     }
 
     fn incarnation(&self) -> u64 {
@@ -572,10 +542,7 @@ impl Store for SqliteStore {
 
     fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let (answer, answered) = mpsc::sync_channel(1);
-        self.ask(Query::Meta {
-            name: name.to_owned(),
-            answer,
-        });
+        self.ask(Query::Meta { name: name.to_owned(), answer });
         answered.recv().unwrap_or_else(|_| Err(closed()))
     }
 

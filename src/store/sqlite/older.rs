@@ -112,9 +112,7 @@ impl OlderKeys {
 fn known(tools: &mut Tools<'_>) -> rusqlite::Result<OlderKeys> {
     match tools.older {
         Some(known) => Ok(known),
-        None => Ok(*tools
-            .older
-            .insert(OlderKeys::read(tools.statements.connection)?)),
+        None => Ok(*tools.older.insert(OlderKeys::read(tools.statements.connection)?)),
     }
 }
 
@@ -172,9 +170,7 @@ pub fn age(tools: &mut Tools<'_>, begins: bool) -> rusqlite::Result<bool> {
         .prepare_cached(
             "SELECT turn, key FROM older_keys WHERE turn < ?1 ORDER BY turn, key LIMIT 1 OFFSET ?2",
         )?
-        .query_row((first_kept, MAX_FORGOTTEN), |row| {
-            Ok((row.get(0)?, row.get(1)?))
-        })
+        .query_row((first_kept, MAX_FORGOTTEN), |row| Ok((row.get(0)?, row.get(1)?)))
         .optional()?;
     let (turn, key) = last.unwrap_or((first_kept - 1, i64::MAX));
     connection

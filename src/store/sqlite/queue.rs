@@ -34,12 +34,7 @@ impl<T> Queue<T> {
     /// A queue of at most `max_items` items and `max_bytes` bytes.
     pub fn new(max_items: usize, max_bytes: usize) -> Self {
         Queue {
-            inner: Mutex::new(Inner {
-                items: VecDeque::new(),
-                bytes: 0,
-                idle: 0,
-                closed: false,
-            }),
+            inner: Mutex::new(Inner { items: VecDeque::new(), bytes: 0, idle: 0, closed: false }),
             ready: Condvar::new(),
             max_items,
             max_bytes,
@@ -80,10 +75,7 @@ impl<T> Queue<T> {
                 return false;
             }
             inner.idle += 1;
-            inner = self
-                .ready
-                .wait(inner)
-                .expect("no code panics under this lock");
+            inner = self.ready.wait(inner).expect("no code panics under this lock");
             inner.idle -= 1;
         }
         let count = inner.items.len().min(most);

@@ -84,50 +84,23 @@ impl SqliteStore {
                 part: Part::State,
                 answer: Answer(Some(done)),
             }),
-            StoreRequest::Recall {
-                partition,
-                key,
-                once,
-                brief,
-            } => self.ask(Query::Read {
+            StoreRequest::Recall { partition, key, once, brief } => self.ask(Query::Read {
                 partition,
                 key,
                 part: self.shared.recall(partition, once, brief),
                 answer: Answer(Some(done)),
             }),
-            StoreRequest::Update {
-                partition,
-                key,
-                mutation,
-                hints,
-            } => {
-                let change = Change::Update {
-                    partition,
-                    key,
-                    mutation,
-                    hints,
-                };
+            StoreRequest::Update { partition, key, mutation, hints } => {
+                let change = Change::Update { partition, key, mutation, hints };
                 self.change(file_of(partition, files), change, done);
             }
-            StoreRequest::AddHints {
-                partition,
-                key,
-                hints,
-            } => {
-                let change = Change::AddHints {
-                    partition,
-                    key,
-                    hints,
-                };
+            StoreRequest::AddHints { partition, key, hints } => {
+                let change = Change::AddHints { partition, key, hints };
                 self.change(file_of(partition, files), change, done);
             }
             StoreRequest::Hints { target, limit } => {
                 let answer = Answer(Some(done));
-                self.ask(Query::Hints {
-                    target,
-                    limit,
-                    answer,
-                });
+                self.ask(Query::Hints { target, limit, answer });
             }
             StoreRequest::DropHints { hints } => self.drop_hints(hints, done),
             StoreRequest::CountHints => {
@@ -139,62 +112,28 @@ impl SqliteStore {
                 // A node that lacks its last records passes for an older copy, and gives up its strict
                 // items: no loss of power may do that.
                 let is_synced = self.strict.get().is_some();
-                self.change(
-                    0,
-                    Change::PutMeta {
-                        name,
-                        bytes,
-                        is_synced,
-                    },
-                    done,
-                );
+                self.change(0, Change::PutMeta { name, bytes, is_synced }, done);
             }
-            StoreRequest::Derive {
-                partition,
-                after,
-                limit,
-            } => {
-                let look = Look::Derive {
-                    partition,
-                    after,
-                    limit,
-                };
+            StoreRequest::Derive { partition, after, limit } => {
+                let look = Look::Derive { partition, after, limit };
                 self.look(partition, look, done);
             }
             StoreRequest::CountHintsOf { partition } => {
                 self.look(partition, Look::CountHintsOf(partition), done);
             }
-            StoreRequest::Leaves {
-                partition,
-                buckets,
-                width,
-                limit,
-            } => {
-                let survey = Survey::Leaves {
-                    buckets,
-                    width,
-                    limit,
-                };
+            StoreRequest::Leaves { partition, buckets, width, limit } => {
+                let survey = Survey::Leaves { buckets, width, limit };
                 self.survey(partition, survey, done);
             }
-            StoreRequest::ReadMany {
-                partition,
-                keys,
-                max_bytes,
-            } => self.survey(partition, Survey::ReadMany { keys, max_bytes }, done),
+            StoreRequest::ReadMany { partition, keys, max_bytes } => {
+                self.survey(partition, Survey::ReadMany { keys, max_bytes }, done)
+            }
             StoreRequest::Scan { partition, scan } => {
                 self.survey(partition, Survey::Scan(scan), done);
             }
-            StoreRequest::Changes {
-                ask,
-                class,
-                max_bytes,
-            } => self.ask(Query::Changes {
-                ask,
-                class,
-                max_bytes,
-                answer: Answer(Some(done)),
-            }),
+            StoreRequest::Changes { ask, class, max_bytes } => {
+                self.ask(Query::Changes { ask, class, max_bytes, answer: Answer(Some(done)) })
+            }
             StoreRequest::KeepChanges(retention) => {
                 if let Some(strict) = self.strict.get() {
                     let age = Change::Strict(StrictChange::Age(retention.clone()));
@@ -209,42 +148,24 @@ impl SqliteStore {
                     })
                 });
             }
-            StoreRequest::NoteAgreed {
-                log,
-                period,
-                agreed,
-            } => {
+            StoreRequest::NoteAgreed { log, period, agreed } => {
                 let works = (0..files as u32).map(|file| {
                     let agreed = agreed.iter().copied();
                     let here = agreed.filter(|agreed| file_of(agreed.partition, files) == file);
-                    Change::NoteAgreed {
-                        log,
-                        period,
-                        agreed: here.collect(),
-                    }
+                    Change::NoteAgreed { log, period, agreed: here.collect() }
                 });
                 self.change_all(works, done, |_, _| StoreReply::Done);
             }
             StoreRequest::AgeKeys { turn } => {
                 let works = (0..files).map(|_| Change::AgeKeys { turn });
-                self.change_all(works, done, |_, more| {
-                    StoreReply::Count(more.into_iter().sum())
-                });
+                self.change_all(works, done, |_, more| StoreReply::Count(more.into_iter().sum()));
             }
             StoreRequest::ForgetDamaged { partition, keys } => {
                 let change = Change::ForgetDamaged { partition, keys };
                 self.change(file_of(partition, files), change, done);
             }
-            StoreRequest::Forget {
-                partition,
-                items,
-                hints,
-            } => {
-                let change = Change::Forget {
-                    partition,
-                    items,
-                    hints,
-                };
+            StoreRequest::Forget { partition, items, hints } => {
+                let change = Change::Forget { partition, items, hints };
                 self.change(file_of(partition, files), change, done);
             }
         }

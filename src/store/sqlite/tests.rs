@@ -62,9 +62,8 @@ impl SqliteStore {
         let tool = tool_at(&self.data_dir, file);
         let item = (partition.0, key.as_bytes());
         let select = "SELECT row FROM items WHERE partition = ?1 AND key = ?2";
-        let mut bytes: Vec<u8> = tool
-            .query_row(select, item, |row| row.get(0))
-            .expect("the row is there");
+        let mut bytes: Vec<u8> =
+            tool.query_row(select, item, |row| row.get(0)).expect("the row is there");
         let middle = bytes.len() / 2;
         bytes[middle] ^= 1;
         let update = "UPDATE items SET row = ?3 WHERE partition = ?1 AND key = ?2";
@@ -112,10 +111,7 @@ fn a_damaged_row_is_never_absent_and_harms_no_other() {
     store.flip_a_bit(Partition(0), &key("a"));
     assert!(matches!(read(&*store, 0, "a"), Err(StoreError::Corrupt(_))));
     assert_eq!(values(&*store, 0, "b"), ["two"]);
-    assert!(matches!(
-        store.scan(Partition(0)),
-        Err(StoreError::Corrupt(_))
-    ));
+    assert!(matches!(store.scan(Partition(0)), Err(StoreError::Corrupt(_))));
     // In one batch with the damaged item, other items are written and it is not.
     let held = hold(&dir);
     let first = begin(&store, update(0, "c", write("three", 1), vec![]));
@@ -173,17 +169,9 @@ fn hints_come_from_all_files_in_turn() {
     let target = NodeId(2);
     for number in 0..12u32 {
         // Three quarters of the items lie in file 0.
-        let partition = if number.is_multiple_of(4) {
-            number / 4 % 3
-        } else {
-            0
-        };
+        let partition = if number.is_multiple_of(4) { number / 4 % 3 } else { 0 };
         let name = format!("item {number}");
-        ask(
-            &*store,
-            update(partition, &name, write("x", 1), vec![target]),
-        )
-        .expect("writes");
+        ask(&*store, update(partition, &name, write("x", 1), vec![target])).expect("writes");
     }
     let listed = hints(&*store, target, 6);
     assert_eq!(listed.len(), 6);
@@ -216,11 +204,8 @@ fn hints_come_from_all_files_in_turn() {
 #[test]
 fn a_full_queue_answers_at_once() {
     let dir = dir();
-    let store = SqliteStore::open(Options {
-        max_queued_changes: 2,
-        ..options(dir.path(), 1, 7)
-    })
-    .expect("opens");
+    let store = SqliteStore::open(Options { max_queued_changes: 2, ..options(dir.path(), 1, 7) })
+        .expect("opens");
     let held = hold(&dir);
     let first = begin(&store, update(0, "a", write("1", 1), vec![]));
     until_taken(&store);
@@ -237,11 +222,7 @@ fn a_full_queue_answers_at_once() {
     assert_eq!(values(&*store, 0, "a"), ["1", "2", "3"]);
     let figures = store.figures();
     assert_eq!((figures.commits, figures.changes), (2, 3));
-    assert_eq!(
-        figures.batch_sizes[..3],
-        [1, 1, 0],
-        "one alone, two together"
-    );
+    assert_eq!(figures.batch_sizes[..3], [1, 1, 0], "one alone, two together");
 }
 
 #[test]
@@ -274,10 +255,7 @@ fn a_full_disk_refuses_changes_and_serves_reads() {
         .collect();
     let dropped = ask(&*store, StoreRequest::DropHints { hints: all });
     assert!(matches!(dropped, Ok(StoreReply::Dropped(_))));
-    assert!(matches!(
-        put(&*store, 0, &name, &value),
-        Outcome::Written(_)
-    ));
+    assert!(matches!(put(&*store, 0, &name, &value), Outcome::Written(_)));
 }
 
 #[test]
@@ -298,11 +276,8 @@ fn a_store_that_was_closed_keeps_everything() {
     );
     // Opening it with another number of files, or none, changes nothing.
     for files in [Some(1), None] {
-        let store = SqliteStore::open(Options {
-            files,
-            ..Options::new(dir.path(), 99)
-        })
-        .expect("opens");
+        let store =
+            SqliteStore::open(Options { files, ..Options::new(dir.path(), 99) }).expect("opens");
         assert_eq!(store.incarnation(), 11);
         for number in 0..20u32 {
             let name = format!("item {number}");
@@ -317,10 +292,7 @@ fn a_store_that_was_closed_keeps_everything() {
 fn an_unclean_end_renews_the_incarnation_where_commits_may_be_lost() {
     let reopened = |first: Durability, clean: bool, second: Durability| {
         let dir = dir();
-        let with = |durability, fresh| Options {
-            durability,
-            ..options(dir.path(), 2, fresh)
-        };
+        let with = |durability, fresh| Options { durability, ..options(dir.path(), 2, fresh) };
         let store = SqliteStore::open(with(first, 7)).expect("opens");
         put(&*store, 1, "a", "one");
         if clean {
@@ -439,17 +411,7 @@ fn files_that_are_missing_foreign_or_newer_are_named() {
             let tool = tool(dir, number);
             tool.execute_batch("PRAGMA user_version = 5").expect("sets");
         });
-        assert!(
-            matches!(
-                newer,
-                Some(OpenError::Newer {
-                    found: 5,
-                    known: 4,
-                    ..
-                })
-            ),
-            "{newer:?}"
-        );
+        assert!(matches!(newer, Some(OpenError::Newer { found: 5, known: 4, .. })), "{newer:?}");
     }
     let swapped = refusal(&|dir| {
         let other = dir_with_store();

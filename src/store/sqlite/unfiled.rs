@@ -97,10 +97,7 @@ pub struct Hand {
 
 impl Default for Hand {
     fn default() -> Self {
-        Hand {
-            partition: Partition(0),
-            after: None,
-        }
+        Hand { partition: Partition(0), after: None }
     }
 }
 
@@ -113,10 +110,8 @@ fn within<'a>(
     range: &KeyRange,
 ) -> impl DoubleEndedIterator<Item = (&'a ItemKey, Place)> {
     let is_empty = range.until().is_some_and(|until| until <= range.from());
-    let bounds = (
-        Bound::Included(range.from()),
-        range.until().map_or(Bound::Unbounded, Bound::Excluded),
-    );
+    let bounds =
+        (Bound::Included(range.from()), range.until().map_or(Bound::Unbounded, Bound::Excluded));
     let rows = (!is_empty).then(|| rows.range::<[u8], _>(bounds));
     rows.into_iter().flatten().map(|(key, place)| (key, *place))
 }
@@ -143,10 +138,7 @@ impl Rows {
     }
 
     fn add(&mut self, entry: Entry) {
-        let place = Place {
-            id: entry.id,
-            bytes: entry.bytes,
-        };
+        let place = Place { id: entry.id, bytes: entry.bytes };
         let rows = self.by_partition.entry(entry.partition).or_default();
         self.count += 1;
         self.bytes += entry.bytes as usize;
@@ -249,10 +241,8 @@ impl Unfiled {
     pub fn due(&self, hand: &Hand) -> Option<(Vec<Entry>, Hand)> {
         let rows = self.read();
         let max_rows = self.bounds.max_rows;
-        let (rows_over, bytes_over) = (
-            rows.count.saturating_sub(max_rows),
-            rows.bytes.saturating_sub(MAX_BYTES),
-        );
+        let (rows_over, bytes_over) =
+            (rows.count.saturating_sub(max_rows), rows.bytes.saturating_sub(MAX_BYTES));
         if rows_over < self.bounds.step() && bytes_over <= MAX_BYTES / STEPS {
             return None;
         }
@@ -273,14 +263,10 @@ impl Unfiled {
             let rest = KeyRange::after(after);
             let found: Vec<(&ItemKey, Place)> = within(of_partition, &rest).take(limit).collect();
             next = match found.last() {
-                Some((last, _)) if found.len() == limit => Hand {
-                    partition,
-                    after: Some((*last).clone()),
-                },
-                _ => Hand {
-                    partition: Partition(partition.0.wrapping_add(1)),
-                    after: None,
-                },
+                Some((last, _)) if found.len() == limit => {
+                    Hand { partition, after: Some((*last).clone()) }
+                }
+                _ => Hand { partition: Partition(partition.0.wrapping_add(1)), after: None },
             };
             entries.extend(found.into_iter().map(|(key, place)| Entry {
                 partition,
@@ -300,9 +286,7 @@ impl Unfiled {
         let but: BTreeSet<i64> = but.iter().map(|entry| entry.id).collect();
         let rows = self.read();
         let ids = rows.by_partition.values().flat_map(BTreeMap::values);
-        ids.map(|place| place.id)
-            .filter(|id| !but.contains(id))
-            .min()
+        ids.map(|place| place.id).filter(|id| !but.contains(id)).min()
     }
 
     /// Adds rows that were made and are not filed.
@@ -337,10 +321,7 @@ pub struct Loaded {
 impl Loaded {
     /// The result for a file that was just made.
     pub fn nothing(bounds: Bounds) -> Self {
-        Loaded {
-            unfiled: Unfiled::new(bounds),
-            next_id: 1,
-        }
+        Loaded { unfiled: Unfiled::new(bounds), next_id: 1 }
     }
 }
 
@@ -436,9 +417,7 @@ mod tests {
         unfiled.add((0..many).map(|name| entry(3, 2 * name, 1)).collect());
         let (first, _) = unfiled.due(&Hand::default()).expect("too many");
         assert_eq!(first.len(), many as usize, "all that is due");
-        let unfiled = Unfiled::new(Bounds {
-            max_rows: many as usize - 9,
-        });
+        let unfiled = Unfiled::new(Bounds { max_rows: many as usize - 9 });
         unfiled.add(first);
         let mut hand = Hand::default();
         let mut filed = Vec::new();
@@ -461,11 +440,7 @@ mod tests {
     fn it_waits_until_there_is_a_step_to_file() {
         let max_rows = 2 * STEPS;
         let unfiled = Unfiled::new(Bounds { max_rows });
-        unfiled.add(
-            (0..=max_rows as u32)
-                .map(|name| entry(name, 0, 1))
-                .collect(),
-        );
+        unfiled.add((0..=max_rows as u32).map(|name| entry(name, 0, 1)).collect());
         assert_eq!(unfiled.due(&Hand::default()), None);
         unfiled.add(vec![entry(max_rows as u32 + 1, 0, 1)]);
         let (due, _) = unfiled.due(&Hand::default()).expect("too many");
@@ -489,10 +464,7 @@ mod tests {
     fn a_row_that_is_made_again_counts_once() {
         let unfiled = Unfiled::new(Bounds { max_rows: 1 });
         unfiled.add(vec![entry(0, 1, 10)]);
-        let again = Entry {
-            id: 77,
-            ..entry(0, 1, 20)
-        };
+        let again = Entry { id: 77, ..entry(0, 1, 20) };
         unfiled.add(vec![again]);
         assert_eq!(unfiled.place(Partition(0), &entry(0, 1, 0).key), Some(77));
         let rows = unfiled.read();

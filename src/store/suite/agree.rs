@@ -145,14 +145,10 @@ fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
     let after = |k: &Option<u8>| k.map(|k| key(&name(k)));
     let request = match step {
         Step::Damage(..) | Step::Keep(_) | Step::Follow(..) => return None,
-        Step::CountHintsOf(p) => StoreRequest::CountHintsOf {
-            partition: Partition(*p),
-        },
-        Step::Derive(p, k, limit) => StoreRequest::Derive {
-            partition: Partition(*p),
-            after: after(k),
-            limit: *limit,
-        },
+        Step::CountHintsOf(p) => StoreRequest::CountHintsOf { partition: Partition(*p) },
+        Step::Derive(p, k, limit) => {
+            StoreRequest::Derive { partition: Partition(*p), after: after(k), limit: *limit }
+        }
         Step::Leaves(p, buckets, limit) => StoreRequest::Leaves {
             partition: Partition(*p),
             buckets: buckets.clone(),
@@ -164,16 +160,9 @@ fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
             keys: names.iter().map(|k| key(&name(*k))).collect(),
             max_bytes: *max_bytes,
         },
-        Step::Scan(p, scan) => StoreRequest::Scan {
-            partition: Partition(*p),
-            scan: scan.clone(),
-        },
+        Step::Scan(p, scan) => StoreRequest::Scan { partition: Partition(*p), scan: scan.clone() },
         Step::Forget(p, k, same, hints) => {
-            let known = if *same {
-                state(*p, *k).set.hash()
-            } else {
-                StateHash([3; 16])
-            };
+            let known = if *same { state(*p, *k).set.hash() } else { StateHash([3; 16]) };
             StoreRequest::Forget {
                 partition: Partition(*p),
                 items: vec![(key(&name(*k)), known)],
@@ -185,53 +174,28 @@ fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
                 0 => SiblingSet::new(),
                 counter => foreign_set(*counter, "theirs"),
             };
-            let mend = Mutation::Mend {
-                set,
-                max_actors: 20,
-            };
+            let mend = Mutation::Mend { set, max_actors: 20 };
             update(*p, &name(*k), mend, vec![])
         }
         Step::Write(p, k, informed, targets) => {
-            let client = if *informed {
-                state(*p, *k).set.context().clone()
-            } else {
-                Context::new()
-            };
+            let client =
+                if *informed { state(*p, *k).set.context().clone() } else { Context::new() };
             let value = format!("value {at}");
-            update(
-                *p,
-                &name(*k),
-                write_after(client, &value, at),
-                nodes(targets),
-            )
+            update(*p, &name(*k), write_after(client, &value, at), nodes(targets))
         }
         Step::Sync(p, k, counter) => {
-            let sync = Mutation::Sync {
-                set: foreign_set(*counter, "theirs"),
-                max_actors: 20,
-            };
+            let sync = Mutation::Sync { set: foreign_set(*counter, "theirs"), max_actors: 20 };
             update(*p, &name(*k), sync, vec![])
         }
         Step::Replace(p, k, fresh) => {
-            let expected = if *fresh {
-                state(*p, *k).set.hash()
-            } else {
-                StateHash([1; 16])
-            };
-            let row = Row {
-                set: foreign_set(at, "folded"),
-                ..state(*p, *k)
-            };
+            let expected = if *fresh { state(*p, *k).set.hash() } else { StateHash([1; 16]) };
+            let row = Row { set: foreign_set(at, "folded"), ..state(*p, *k) };
             update(*p, &name(*k), Mutation::Replace { expected, row }, vec![])
         }
-        Step::Read(p, k) => StoreRequest::Read {
-            partition: Partition(*p),
-            key: key(&name(*k)),
-        },
-        Step::ReadState(p, k) => StoreRequest::ReadState {
-            partition: Partition(*p),
-            key: key(&name(*k)),
-        },
+        Step::Read(p, k) => StoreRequest::Read { partition: Partition(*p), key: key(&name(*k)) },
+        Step::ReadState(p, k) => {
+            StoreRequest::ReadState { partition: Partition(*p), key: key(&name(*k)) }
+        }
         Step::Keyed(p, k, number) => {
             let mut mutation = write_after(Context::new(), &format!("value {at}"), at);
             if let Mutation::Write { draft, .. } = &mut mutation {
@@ -259,32 +223,25 @@ fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
             key: key(&name(*k)),
             hints: nodes(targets),
         },
-        Step::Hints(target, limit) => StoreRequest::Hints {
-            target: NodeId(u64::from(*target)),
-            limit: *limit,
-        },
+        Step::Hints(target, limit) => {
+            StoreRequest::Hints { target: NodeId(u64::from(*target)), limit: *limit }
+        }
         Step::DropHints(p, k, sequence, then_drop) => StoreRequest::DropHints {
             hints: vec![(
-                HintId {
-                    file: file_of(Partition(*p)),
-                    sequence: *sequence,
-                },
+                HintId { file: file_of(Partition(*p)), sequence: *sequence },
                 Partition(*p),
                 key(&name(*k)),
-                then_drop.map(|same| {
-                    if same {
-                        state(*p, *k).set.hash()
-                    } else {
-                        StateHash([2; 16])
-                    }
-                }),
+                then_drop.map(
+                    |same| {
+                        if same { state(*p, *k).set.hash() } else { StateHash([2; 16]) }
+                    },
+                ),
             )],
         },
         Step::CountHints => StoreRequest::CountHints,
-        Step::PutMeta(byte) => StoreRequest::PutMeta {
-            name: "record",
-            bytes: Bytes::copy_from_slice(&[*byte]),
-        },
+        Step::PutMeta(byte) => {
+            StoreRequest::PutMeta { name: "record", bytes: Bytes::copy_from_slice(&[*byte]) }
+        }
     };
     Some(request)
 }

@@ -8,11 +8,7 @@ const DAY_US: u64 = 86_400_000_000;
 
 pub fn keep(store: &(impl Store + ?Sized), now_us: u64, tables: &[u64]) -> Reached {
     let tables = tables.iter().map(|table| (TableId(*table), DAY_US));
-    let retention = Retention {
-        now_us,
-        tables: tables.collect(),
-        begins: false,
-    };
+    let retention = Retention { now_us, tables: tables.collect(), begins: false };
     match ask(store, StoreRequest::KeepChanges(retention)) {
         Ok(StoreReply::Kept(reached)) => reached,
         other => panic!("not the reply to retention: {other:?}"),
@@ -37,11 +33,7 @@ pub fn follow(
 }
 
 fn follow_as(store: &(impl Store + ?Sized), asked: Ask) -> Option<Stretch> {
-    let request = StoreRequest::Changes {
-        ask: asked,
-        class: 3,
-        max_bytes: usize::MAX,
-    };
+    let request = StoreRequest::Changes { ask: asked, class: 3, max_bytes: usize::MAX };
     match ask(store, request) {
         Ok(StoreReply::Changes(found)) => found,
         other => panic!("not the reply to following: {other:?}"),
@@ -79,51 +71,28 @@ pub fn changes_come_once_as_they_are_now(store: &impl Subject) {
     assert_eq!((told(&nothing), nothing.done), (vec![], true));
     // Items that a peer brings have changed as well, and come a page at a time.
     for (name, counter) in [("c", 1), ("d", 2)] {
-        let sync = Mutation::Sync {
-            set: foreign_set(counter, "theirs"),
-            max_actors: 20,
-        };
+        let sync = Mutation::Sync { set: foreign_set(counter, "theirs"), max_actors: 20 };
         ask(store, update(0, name, sync.clone(), vec![])).expect("syncs");
         ask(store, update(0, name, sync, vec![])).expect("changes nothing");
     }
     let first = follow(store, &[0], From::After(found.reached), 1).expect("kept");
-    assert_eq!(
-        (told(&first), first.done),
-        (vec![one("c", "theirs")], false)
-    );
+    assert_eq!((told(&first), first.done), (vec![one("c", "theirs")], false));
     let second = follow(store, &[0], From::After(first.reached), 9).expect("kept");
-    assert_eq!(
-        (told(&second), second.done),
-        (vec![one("d", "theirs")], true)
-    );
+    assert_eq!((told(&second), second.done), (vec![one("d", "theirs")], true));
     // A row that was forgotten was a deletion.
     let items = vec![(key("d"), hash_of(store, 0, "d"))];
-    let forget = StoreRequest::Forget {
-        partition: Partition(0),
-        items,
-        hints: false,
-    };
+    let forget = StoreRequest::Forget { partition: Partition(0), items, hints: false };
     ask(store, forget).expect("forgets");
     let all = follow(store, &[0, 1], From::Start, 9).expect("kept");
     assert_eq!(all.rows.len(), 5);
-    assert!(
-        all.rows
-            .iter()
-            .any(|row| row.key == key("d") && row.set.is_empty())
-    );
+    assert!(all.rows.iter().any(|row| row.key == key("d") && row.set.is_empty()));
 }
 
 pub fn tables_that_keep_no_changes_have_none(store: &impl Subject) {
     assert_eq!(follow(store, &[0], From::Now, 9), None);
     keep(store, 1, &[2]);
     let reply = ask(store, update(0, "a", write("a", 1), vec![]));
-    assert!(matches!(
-        reply,
-        Ok(StoreReply::Updated(
-            _,
-            Some(LeafChange { logged: None, .. })
-        ))
-    ));
+    assert!(matches!(reply, Ok(StoreReply::Updated(_, Some(LeafChange { logged: None, .. })))));
     assert_eq!(follow(store, &[0], From::Now, 9), None);
     // A table that stopped keeping changes begins anew: an earlier reader has missed some.
     keep(store, 2, &[1]);
@@ -133,13 +102,7 @@ pub fn tables_that_keep_no_changes_have_none(store: &impl Subject) {
     keep(store, 3 * DAY_US, &[1]);
     assert_eq!(follow(store, &[0], From::After(begun), 9), None);
     put(store, 0, "a", "noticed");
-    assert_eq!(
-        follow(store, &[0], From::Start, 9)
-            .expect("kept")
-            .rows
-            .len(),
-        1
-    );
+    assert_eq!(follow(store, &[0], From::Start, 9).expect("kept").rows.len(), 1);
 }
 
 pub fn old_changes_are_forgotten(store: &impl Subject) {
@@ -159,10 +122,7 @@ pub fn old_changes_are_forgotten(store: &impl Subject) {
     assert_eq!(told(&oldest), [one("b", "b")]);
     keep(store, 9 * DAY_US, &[1]);
     keep(store, 10 * DAY_US, &[1]);
-    assert_eq!(
-        told(&follow(store, &[0], From::Start, 9).expect("kept")),
-        []
-    );
+    assert_eq!(told(&follow(store, &[0], From::Start, 9).expect("kept")), []);
     assert_eq!(follow(store, &[0], From::After(later), 9), None);
     // The numbers continue.
     let reply = ask(store, update(0, "c", write("c", 1), vec![]));
@@ -206,33 +166,16 @@ pub fn a_reader_of_another_log_goes_on_where_both_were_the_same(store: &impl Sub
     put(store, 0, "a", "a");
     let reached = keep(store, 3 * DAY_US + 1, &[1]);
     put(store, 0, "b", "b");
-    let elsewhere = |at| {
-        From::After(Reached {
-            log: 99,
-            after: vec![at],
-        })
-    };
+    let elsewhere = |at| From::After(Reached { log: 99, after: vec![at] });
     assert_eq!(follow(store, &[0], elsewhere(50), 9), None);
-    let agreed = Agreed {
-        partition: Partition(0),
-        class: 3,
-        theirs: 40,
-        mine: reached.of(Partition(0)),
-    };
-    let note = StoreRequest::NoteAgreed {
-        log: 99,
-        period: 100,
-        agreed: vec![agreed],
-    };
+    let agreed =
+        Agreed { partition: Partition(0), class: 3, theirs: 40, mine: reached.of(Partition(0)) };
+    let note = StoreRequest::NoteAgreed { log: 99, period: 100, agreed: vec![agreed] };
     assert_eq!(ask(store, note), Ok(StoreReply::Done));
     let found = follow(store, &[0], elsewhere(50), 9).expect("it is known");
     assert_eq!(told(&found), [one("b", "b")]);
     assert_eq!(follow(store, &[0], elsewhere(39), 9), None, "it had less");
-    assert_eq!(
-        follow(store, &[0, 3], elsewhere(50), 9),
-        None,
-        "of all partitions"
-    );
+    assert_eq!(follow(store, &[0, 3], elsewhere(50), 9), None, "of all partitions");
 }
 
 pub fn a_log_that_began_empty_lacks_what_was_forgotten_before(store: &impl Subject) {
@@ -241,10 +184,7 @@ pub fn a_log_that_began_empty_lacks_what_was_forgotten_before(store: &impl Subje
     let asked = |is_recent| Ask {
         table: TableId(1),
         partitions: [Partition(0)].into_iter().collect(),
-        from: From::After(Reached {
-            log: 99,
-            after: vec![50],
-        }),
+        from: From::After(Reached { log: 99, after: vec![50] }),
         since_us: 2 * DAY_US,
         is_recent,
         limit: 9,

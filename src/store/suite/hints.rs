@@ -8,10 +8,7 @@ pub fn hints_are_listed_oldest_first_with_their_rows(store: &impl Subject) {
         ask(store, update(0, name, write(name, 1), vec![target, other])).expect("writes");
     }
     let names = |hints: Vec<Hint>| -> Vec<ItemKey> { hints.into_iter().map(|h| h.key).collect() };
-    assert_eq!(
-        names(hints(store, target, 9)),
-        [key("a"), key("b"), key("c")]
-    );
+    assert_eq!(names(hints(store, target, 9)), [key("a"), key("b"), key("c")]);
     assert_eq!(names(hints(store, target, 2)), [key("a"), key("b")]);
     assert_eq!(hints(store, target, 0), []);
     assert_eq!(hints(store, NodeId(3), 9), []);
@@ -22,16 +19,10 @@ pub fn hints_are_listed_oldest_first_with_their_rows(store: &impl Subject) {
         Ok(StoreReply::HintCounts(vec![(target, 3), (other, 3)]))
     );
     // A hint that is added again goes to the end under another id.
-    let again = StoreRequest::AddHints {
-        partition: Partition(0),
-        key: key("a"),
-        hints: vec![target],
-    };
+    let again =
+        StoreRequest::AddHints { partition: Partition(0), key: key("a"), hints: vec![target] };
     assert_eq!(ask(store, again), Ok(StoreReply::Done));
-    assert_eq!(
-        names(hints(store, target, 9)),
-        [key("b"), key("c"), key("a")]
-    );
+    assert_eq!(names(hints(store, target, 9)), [key("b"), key("c"), key("a")]);
     assert_ne!(hints(store, target, 9)[2].id, listed[0].id);
 }
 
@@ -46,10 +37,7 @@ pub fn a_hint_added_again_survives_its_predecessor(store: &impl Subject) {
     assert_ne!(left[0].id, listed[0].id);
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
     // An id with another item's name drops nothing.
-    let wrong = Hint {
-        key: key("b"),
-        ..left[0].clone()
-    };
+    let wrong = Hint { key: key("b"), ..left[0].clone() };
     drop_hint(store, &wrong, None);
     assert_eq!(hints(store, target, 9), left);
 }
@@ -74,16 +62,10 @@ pub fn a_row_is_dropped_with_its_last_hint_only(store: &impl Subject) {
     ask(store, update(0, "b", write("one", 1), vec![target])).expect("writes");
     drop_hint(store, &hints(store, target, 9)[0], None);
     assert_eq!(values(store, 0, "b"), ["one"]);
-    assert_eq!(
-        ask(store, StoreRequest::CountHints),
-        Ok(StoreReply::HintCounts(vec![]))
-    );
+    assert_eq!(ask(store, StoreRequest::CountHints), Ok(StoreReply::HintCounts(vec![])));
     // A hint outlives its row, and says that the row is gone.
-    let orphan = StoreRequest::AddHints {
-        partition: Partition(0),
-        key: key("a"),
-        hints: vec![target],
-    };
+    let orphan =
+        StoreRequest::AddHints { partition: Partition(0), key: key("a"), hints: vec![target] };
     ask(store, orphan).expect("adds");
     assert_eq!(hints(store, target, 9)[0].row, None);
     // An item that was dropped can be written again.
@@ -118,8 +100,5 @@ pub fn a_hint_of_a_damaged_row_is_passed_over_and_kept(store: &impl Subject) {
     let sound = hints(store, target, 1);
     assert_eq!(sound, listed[1..]);
     assert_eq!(drop_hint(store, &listed[0], Some(state)), []);
-    assert_eq!(
-        ask(store, StoreRequest::CountHints),
-        Ok(StoreReply::HintCounts(vec![(target, 2)]))
-    );
+    assert_eq!(ask(store, StoreRequest::CountHints), Ok(StoreReply::HintCounts(vec![(target, 2)])));
 }

@@ -12,25 +12,14 @@ fn leaf_of(reply: Result<StoreReply, StoreError>) -> Option<LeafChange> {
 }
 
 fn sync(counter: u64) -> Mutation {
-    Mutation::Sync {
-        set: foreign_set(counter, "theirs"),
-        max_actors: 20,
-    }
+    Mutation::Sync { set: foreign_set(counter, "theirs"), max_actors: 20 }
 }
 
 fn deletion(client: Context, fresh_epoch: u64) -> Mutation {
     match write_after(client, "", fresh_epoch) {
-        Mutation::Write {
-            mut draft,
-            minting,
-            limits,
-        } => {
+        Mutation::Write { mut draft, minting, limits } => {
             draft.value = None;
-            Mutation::Write {
-                draft,
-                minting,
-                limits,
-            }
+            Mutation::Write { draft, minting, limits }
         }
         other => other,
     }
@@ -46,38 +35,19 @@ pub fn every_change_of_a_row_tells_its_leaf(store: &impl Subject) {
     let two = hash();
     assert_eq!(second, Some(change("a", one, two)));
     assert_eq!(told(sync(1)), None, "it brought nothing new");
-    let stale = Mutation::Replace {
-        expected: StateHash([0; 16]),
-        row: Row::default(),
-    };
+    let stale = Mutation::Replace { expected: StateHash([0; 16]), row: Row::default() };
     assert_eq!(told(stale), None, "it was not done");
     let row = read(store, 0, "a").expect("reads").expect("is there");
-    let replacement = Row {
-        set: foreign_set(9, "folded"),
-        ..row
-    };
-    let replace = |row| Mutation::Replace {
-        expected: hash_of(store, 0, "a"),
-        row,
-    };
+    let replacement = Row { set: foreign_set(9, "folded"), ..row };
+    let replace = |row| Mutation::Replace { expected: hash_of(store, 0, "a"), row };
     let third = told(replace(replacement.clone()));
     let three = hash();
     assert_eq!(third, Some(change("a", two, three)));
-    let forgetful = Row {
-        minted: None,
-        ..replacement
-    };
+    let forgetful = Row { minted: None, ..replacement };
     assert_eq!(told(replace(forgetful)), None, "the state is the same");
-    let mend = || Mutation::Mend {
-        set: foreign_set(10, "more"),
-        max_actors: 20,
-    };
+    let mend = || Mutation::Mend { set: foreign_set(10, "more"), max_actors: 20 };
     let fourth = told(mend());
-    assert_eq!(
-        fourth,
-        Some(change("a", three, hash())),
-        "a sound row is synced"
-    );
+    assert_eq!(fourth, Some(change("a", three, hash())), "a sound row is synced");
     assert_eq!(told(mend()), None);
 }
 
@@ -110,14 +80,8 @@ pub fn a_damaged_row_is_refused_until_it_is_mended(store: &impl Subject) {
     put(store, 0, "a", "one");
     let known = hash_of(store, 0, "a");
     store.damage(Partition(0), &key("a"));
-    let mend = |set| Mutation::Mend {
-        set,
-        max_actors: 20,
-    };
-    let replace = Mutation::Replace {
-        expected: known,
-        row: Row::default(),
-    };
+    let mend = |set| Mutation::Mend { set, max_actors: 20 };
+    let replace = Mutation::Replace { expected: known, row: Row::default() };
     let hollow = mend(SiblingSet::new());
     for refused in [write("two", 1), sync(1), replace, hollow] {
         let reply = ask(store, update(0, "a", refused, vec![target]));
@@ -133,14 +97,8 @@ pub fn a_damaged_row_is_refused_until_it_is_mended(store: &impl Subject) {
     assert_eq!(hints(store, target, 9), []);
     let damaged = store.figures().damaged_rows;
     assert!(damaged >= 6, "{damaged}");
-    let reply = ask(
-        store,
-        update(0, "a", mend(foreign_set(3, "theirs")), vec![target]),
-    );
-    let leaf = LeafChange {
-        mended: true,
-        ..change("a", None, Some(hash_of(store, 0, "a")))
-    };
+    let reply = ask(store, update(0, "a", mend(foreign_set(3, "theirs")), vec![target]));
+    let leaf = LeafChange { mended: true, ..change("a", None, Some(hash_of(store, 0, "a"))) };
     let outcome = Outcome::Synced { changed: true };
     assert_eq!(reply, Ok(StoreReply::Updated(outcome, Some(leaf))));
     assert_eq!(values(store, 0, "a"), ["theirs"]);
@@ -161,11 +119,8 @@ pub fn rows_are_forgotten_by_their_state(store: &impl Subject) {
     let (a, b) = (state("a"), state("b"));
     let forget = |items: &[(&str, StateHash)], hints| {
         let items = items.iter().map(|(name, state)| (key(name), *state));
-        let request = StoreRequest::Forget {
-            partition: Partition(0),
-            items: items.collect(),
-            hints,
-        };
+        let request =
+            StoreRequest::Forget { partition: Partition(0), items: items.collect(), hints };
         match ask(store, request) {
             Ok(StoreReply::Dropped(gone)) => gone,
             other => panic!("not the reply to forgetting: {other:?}"),
@@ -182,10 +137,8 @@ pub fn rows_are_forgotten_by_their_state(store: &impl Subject) {
     // exist, but not of one that stays.
     let gone = forget(&[("b", b), ("a", a), ("c", a)], true);
     assert_eq!(gone, [change("b", Some(b), None)]);
-    let left: Vec<(Partition, ItemKey)> = hints(store, target, 9)
-        .into_iter()
-        .map(|hint| (hint.partition, hint.key))
-        .collect();
+    let left: Vec<(Partition, ItemKey)> =
+        hints(store, target, 9).into_iter().map(|hint| (hint.partition, hint.key)).collect();
     let stays = [(0, "c"), (0, "d"), (1, "a")].map(|(p, name)| (Partition(p), key(name)));
     // The store lists hints file by file, so their order is not compared.
     assert_eq!(
@@ -227,16 +180,8 @@ pub fn leaves_are_derived_in_chunks(store: &impl Subject) {
     let seen = read(store, 0, "item 1").expect("reads").expect("is there");
     let informed = deletion(seen.set.context().clone(), 1);
     ask(store, update(0, "item 1", informed, vec![])).expect("writes");
-    ask(
-        store,
-        update(0, "item 1", deletion(Context::new(), 1), vec![]),
-    )
-    .expect("writes");
-    ask(
-        store,
-        update(0, "item 2", deletion(Context::new(), 1), vec![]),
-    )
-    .expect("writes");
+    ask(store, update(0, "item 1", deletion(Context::new(), 1), vec![])).expect("writes");
+    ask(store, update(0, "item 2", deletion(Context::new(), 1), vec![])).expect("writes");
     store.damage(Partition(0), &key("item 3"));
     let expected: Vec<Leaf> = (0..10)
         .map(|number| {
@@ -290,12 +235,8 @@ pub fn leaves_are_found_by_bucket(store: &impl Subject) {
     assert_eq!(find(&[2, 11], 2), (expected[..2].to_vec(), false));
     assert_eq!(find(&[], 60), (vec![], true));
     assert_eq!(find(&[16, u32::MAX], 60), (vec![], true), "there is none");
-    let of_no_width = StoreRequest::Leaves {
-        partition: Partition(0),
-        buckets: vec![0],
-        width: 0,
-        limit: 60,
-    };
+    let of_no_width =
+        StoreRequest::Leaves { partition: Partition(0), buckets: vec![0], width: 0, limit: 60 };
     let (leaves, done) = (vec![], true);
     let none = Ok(StoreReply::Leaves { leaves, done });
     assert_eq!(ask(store, of_no_width), none);

@@ -30,12 +30,7 @@ fn keyed_after(
 }
 
 fn recall(store: &(impl Store + ?Sized), once: Once, brief: bool) -> StoreReply {
-    let request = StoreRequest::Recall {
-        partition: Partition(0),
-        key: key("a"),
-        once,
-        brief,
-    };
+    let request = StoreRequest::Recall { partition: Partition(0), key: key("a"), once, brief };
     ask(store, request).expect("reads")
 }
 
@@ -56,25 +51,16 @@ pub fn a_key_is_known_however_many_came_after_it(store: &impl Subject) {
         assert!(matches!(keyed(store, number), Outcome::Written(_)));
     }
     let before = read(store, 0, "a").expect("reads").expect("is there");
-    assert!(
-        before.set.context().keys().count() <= 20,
-        "it does not grow"
-    );
+    assert!(before.set.context().keys().count() <= 20, "it does not grow");
     for number in 0..WRITES {
         let outcome = keyed_after(store, Context::new(), once(number), 5);
         let Outcome::Written(Written { delta, .. }) = outcome else {
             panic!("{outcome:?}");
         };
-        assert!(
-            delta.context().covers(once(number).dot()),
-            "replicas hear of it"
-        );
+        assert!(delta.context().covers(once(number).dot()), "replicas hear of it");
         assert_eq!(recalled(store, once(number)), Recall::Done);
         let other = Once::new(&key("a"), &number.to_be_bytes(), &[b"another"]);
-        assert_eq!(
-            keyed_after(store, Context::new(), other, 5),
-            Outcome::KeyReused
-        );
+        assert_eq!(keyed_after(store, Context::new(), other, 5), Outcome::KeyReused);
         assert_eq!(recalled(store, other), Recall::Reused);
     }
     assert_eq!(read(store, 0, "a"), Ok(Some(before)));
@@ -89,12 +75,8 @@ pub fn a_reader_is_told_of_older_keys_only(store: &impl Subject) {
     assert_eq!(recall(store, once(2 * MAX_KEYS), true), state);
     assert_eq!(recalled(store, once(2 * MAX_KEYS)), Recall::New);
     assert!(matches!(recall(store, once(0), true), StoreReply::Row(_)));
-    let absent = StoreRequest::Recall {
-        partition: Partition(0),
-        key: key("b"),
-        once: once(0),
-        brief: true,
-    };
+    let absent =
+        StoreRequest::Recall { partition: Partition(0), key: key("b"), once: once(0), brief: true };
     assert_eq!(ask(store, absent), Ok(StoreReply::State(None)));
 }
 
@@ -106,10 +88,7 @@ pub fn a_peer_brings_nothing_back_under_an_older_key(store: &impl Subject) {
     let Outcome::Written(again) = keyed_after(&elsewhere, Context::new(), once(0), 6) else {
         panic!("it is new there");
     };
-    let sync = || Mutation::Sync {
-        set: again.delta.clone(),
-        max_actors: 20,
-    };
+    let sync = || Mutation::Sync { set: again.delta.clone(), max_actors: 20 };
     let first = updated(ask(store, update(0, "a", sync(), vec![])));
     assert_eq!(first, Outcome::Synced { changed: true }, "it was seen");
     assert_eq!(values(store, 0, "a").len(), before);
@@ -125,10 +104,7 @@ pub fn keys_that_a_peer_brings_are_kept(store: &impl Subject) {
     set.remember(once(0), 1);
     let max_actors = 4;
     let sync = update(0, "a", Mutation::Sync { set, max_actors }, vec![]);
-    assert_eq!(
-        updated(ask(store, sync)),
-        Outcome::Synced { changed: false }
-    );
+    assert_eq!(updated(ask(store, sync)), Outcome::Synced { changed: false });
     assert_eq!(read(store, 0, "a"), before);
     assert_eq!(recalled(store, once(0)), Recall::Done);
 }

@@ -13,14 +13,8 @@ use crate::protocol::strict::storage::{Commit, Mark, Saved, StrictReply, StrictR
 pub const OFFSET: u64 = 1_000;
 
 pub fn members(nodes: &[u64]) -> Members {
-    let voters = nodes.iter().map(|node| Member {
-        node: NodeId(*node),
-        life: 7 * node,
-    });
-    Members {
-        voters: voters.collect(),
-        ..Members::default()
-    }
+    let voters = nodes.iter().map(|node| Member { node: NodeId(*node), life: 7 * node });
+    Members { voters: voters.collect(), ..Members::default() }
 }
 
 pub fn strict(
@@ -37,9 +31,7 @@ pub fn strict(
 pub fn found(store: &(impl Store + ?Sized), groups: std::ops::Range<u32>) {
     let note = StrictRequest::Note {
         founding: Bytes::from_static(b"founded"),
-        groups: groups
-            .map(|group| (Partition(group), members(&[1])))
-            .collect(),
+        groups: groups.map(|group| (Partition(group), members(&[1]))).collect(),
         offset: OFFSET,
     };
     assert_eq!(strict(store, note), Ok(StrictReply::Done));
@@ -50,11 +42,7 @@ pub fn name(number: u64) -> Name {
 }
 
 pub fn entry(index: Index, command: Command) -> Arc<Entry> {
-    Arc::new(Entry {
-        term: 1 + index / 10,
-        index,
-        command,
-    })
+    Arc::new(Entry { term: 1 + index / 10, index, command })
 }
 
 /// The entry of a write, whose request has the entry's index for its name and time.
@@ -67,9 +55,7 @@ pub fn wrote(index: Index, item: &str, change: Change) -> Arc<Entry> {
             name: name(index),
             digest: index,
             sent_us: index,
-            verdict: Verdict::Done {
-                version: Version(index + OFFSET),
-            },
+            verdict: Verdict::Done { version: Version(index + OFFSET) },
         },
     };
     entry(index, Command::Write(Arc::new(write)))
@@ -80,9 +66,7 @@ pub fn putting(index: Index, item: &str, value: &str) -> Arc<Entry> {
         value: Bytes::copy_from_slice(value.as_bytes()),
         content_type: "text/plain".into(),
         ends_us: index.is_multiple_of(2).then_some(index),
-        state: index
-            .is_multiple_of(4)
-            .then(|| Bytes::from_static(b"state")),
+        state: index.is_multiple_of(4).then(|| Bytes::from_static(b"state")),
     };
     wrote(index, item, change)
 }
@@ -119,11 +103,7 @@ pub fn look_up(
     item: &str,
     name: Option<Name>,
 ) -> Result<(Option<Item>, Option<Answer>), StoreError> {
-    let request = StrictRequest::Read {
-        group: Partition(group),
-        key: key(item),
-        name,
-    };
+    let request = StrictRequest::Read { group: Partition(group), key: key(item), name };
     strict(store, request).map(|reply| match reply {
         StrictReply::Item { item, answer } => (item, answer),
         other => panic!("not the reply to a read: {other:?}"),
@@ -151,11 +131,7 @@ pub fn saved(store: &(impl Store + ?Sized), group: u32) -> Saved {
 }
 
 fn entries(store: &(impl Store + ?Sized), group: u32, from: Index, max_bytes: usize) -> Vec<Index> {
-    let request = StrictRequest::Entries {
-        group: Partition(group),
-        from,
-        max_bytes,
-    };
+    let request = StrictRequest::Entries { group: Partition(group), from, max_bytes };
     match strict(store, request) {
         Ok(StrictReply::Entries(entries)) => entries.iter().map(|entry| entry.index).collect(),
         other => panic!("not entries: {other:?}"),
@@ -212,10 +188,9 @@ pub fn strict_groups_begin_with_a_note(store: &impl Subject) {
 pub fn strict_items_that_end_are_found_in_the_order_of_their_ends(store: &impl Subject) {
     let ends = |from_us: u64, limit: usize| -> Vec<(u64, u32, ItemKey)> {
         match strict(store, StrictRequest::Ends { from_us, limit }) {
-            Ok(StrictReply::Ends(ends)) => ends
-                .into_iter()
-                .map(|(ends_us, group, key)| (ends_us, group.0, key))
-                .collect(),
+            Ok(StrictReply::Ends(ends)) => {
+                ends.into_iter().map(|(ends_us, group, key)| (ends_us, group.0, key)).collect()
+            }
             other => panic!("not ends: {other:?}"),
         }
     };
@@ -252,11 +227,7 @@ pub fn strict_items_that_end_are_found_in_the_order_of_their_ends(store: &impl S
         wrote(9, "a", Change::Delete),
     ];
     done(store, commit(0, &later, &later));
-    let expected = [
-        (2, 1, key("renewed")),
-        (4, 1, key("b")),
-        (8, 0, key("renewed")),
-    ];
+    let expected = [(2, 1, key("renewed")), (4, 1, key("b")), (8, 0, key("renewed"))];
     assert_eq!(sorted(ends(0, 9)), expected);
 }
 
@@ -303,33 +274,20 @@ pub fn what_strict_entries_say_is_applied_once(store: &impl Subject) {
 pub fn the_tail_of_a_strict_log_is_replaced(store: &impl Subject) {
     found(store, 0..1);
     let log: Vec<_> = (1..=5).map(|index| putting(index, "a", "old")).collect();
-    let vote = Vote {
-        term: 3,
-        given_to: members(&[2]).voters.pop(),
-    };
+    let vote = Vote { term: 3, given_to: members(&[2]).voters.pop() };
     done(store, commit(0, &log, &log[..2]));
     let newer: Vec<_> = (4..=6).map(|index| putting(index, "a", "new")).collect();
-    done(
-        store,
-        Commit {
-            vote: Some(vote),
-            ..commit(0, &newer[..1], &[])
-        },
-    );
+    done(store, Commit { vote: Some(vote), ..commit(0, &newer[..1], &[]) });
     assert_eq!(saved(store, 0).vote, vote);
     assert_eq!(entries(store, 0, 1, usize::MAX), [1, 2, 3, 4]);
     done(store, commit(0, &newer[1..], &[]));
-    let tail: Vec<Entry> = [&log[2], &newer[0], &newer[1], &newer[2]]
-        .map(|entry| Entry::clone(entry))
-        .into();
+    let tail: Vec<Entry> =
+        [&log[2], &newer[0], &newer[1], &newer[2]].map(|entry| Entry::clone(entry)).into();
     assert_eq!(saved(store, 0).tail, tail);
     // None of these fits, and none changes anything.
     refused(store, commit(0, &[putting(8, "a", "x")], &[]));
     refused(store, commit(0, &[putting(2, "a", "x")], &[]));
-    refused(
-        store,
-        commit(0, &[putting(7, "a", "x"), putting(9, "a", "x")], &[]),
-    );
+    refused(store, commit(0, &[putting(7, "a", "x"), putting(9, "a", "x")], &[]));
     refused(store, commit(0, &[], &[newer[0].clone()]));
     refused(store, commit(0, &[], &[log[2].clone(), newer[1].clone()]));
     refused(store, commit(7, &[], &[]));
@@ -340,11 +298,8 @@ pub fn the_tail_of_a_strict_log_is_replaced(store: &impl Subject) {
 
 pub fn a_strict_commit_needs_the_one_that_it_follows(store: &impl Subject) {
     found(store, 0..1);
-    let numbered = |number, follows| Commit {
-        number,
-        follows,
-        ..commit(0, &[putting(1, "a", "one")], &[])
-    };
+    let numbered =
+        |number, follows| Commit { number, follows, ..commit(0, &[putting(1, "a", "one")], &[]) };
     for (number, follows) in [(5, false), (0, false), (6, true)] {
         done(store, numbered(number, follows));
     }
@@ -361,10 +316,7 @@ pub fn a_strict_log_is_read_in_parts_and_trimmed(store: &impl Subject) {
     assert_eq!(entries(store, 0, 3, 4_000), [3, 4, 5]);
     assert_eq!(entries(store, 0, 3, 1), [3], "one at least");
     assert!(entries(store, 0, 10, 1).is_empty());
-    let trim = |trim_before| Commit {
-        trim_before,
-        ..commit(0, &[], &[])
-    };
+    let trim = |trim_before| Commit { trim_before, ..commit(0, &[], &[]) };
     done(store, trim(4));
     assert!(entries(store, 0, 3, usize::MAX).is_empty());
     assert_eq!(entries(store, 0, 4, 1), [4]);
@@ -430,10 +382,7 @@ pub fn a_damaged_strict_item_is_never_absent(store: &impl Subject) {
     };
     assert!(matches!(strict(store, page), Err(StoreError::Corrupt(_))));
     let refused = look_up(store, 0, "a", None);
-    assert!(
-        matches!(refused, Err(StoreError::Corrupt(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
     assert_eq!(value(store, 0, "b"), Some("two".into()));
     let next = [putting(3, "a", "three")];
     done(store, commit(0, &next, &next));
@@ -458,8 +407,7 @@ pub fn a_strict_change_that_waits_is_answered(store: &impl Subject) {
         let reply = receive.recv().expect("answered");
         assert_eq!(reply, Ok(StoreReply::Strict(StrictReply::Done)));
     }
-    let items: BTreeMap<u32, Option<Bytes>> = (0..40)
-        .map(|group| (group, value(store, group, "a")))
-        .collect();
+    let items: BTreeMap<u32, Option<Bytes>> =
+        (0..40).map(|group| (group, value(store, group, "a"))).collect();
     assert!(items.values().all(|value| *value == Some("one".into())));
 }

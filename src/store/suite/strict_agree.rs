@@ -33,16 +33,14 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         (0..9u64, 0..3u64),
         0..60u64,
     );
-    let commit = commit.prop_map(
-        |((group, vote, cut), append, apply, trim_before)| Step::Commit {
-            group,
-            vote,
-            cut,
-            append,
-            apply,
-            trim_before,
-        },
-    );
+    let commit = commit.prop_map(|((group, vote, cut), append, apply, trim_before)| Step::Commit {
+        group,
+        vote,
+        cut,
+        append,
+        apply,
+        trim_before,
+    });
     let reopen = any::<bool>().prop_map(|in_order| Step::Reopen { in_order });
     prop::collection::vec(prop_oneof![12 => commit, 1 => reopen], 1..40)
 }
@@ -74,30 +72,16 @@ fn entry_of(index: Index, what: u8) -> Arc<Entry> {
 
 /// A commit that mostly fits what the model holds, and sometimes does not.
 fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
-    let Step::Commit {
-        group,
-        vote,
-        cut,
-        append,
-        apply,
-        trim_before,
-    } = step
-    else {
+    let Step::Commit { group, vote, cut, append, apply, trim_before } = step else {
         return None;
     };
     let saved = &kept.groups[*group as usize];
     let applied = saved.applied.0;
     let last = applied + saved.tail.len() as Index;
     let first = (last + 1).saturating_sub(*cut).max(1);
-    let append: Vec<_> = append
-        .iter()
-        .zip(first..)
-        .map(|(what, index)| entry_of(index, *what))
-        .collect();
-    let kept = saved
-        .tail
-        .iter()
-        .filter(|entry| append.is_empty() || entry.index < first);
+    let append: Vec<_> =
+        append.iter().zip(first..).map(|(what, index)| entry_of(index, *what)).collect();
+    let kept = saved.tail.iter().filter(|entry| append.is_empty() || entry.index < first);
     let mut ahead: Vec<Arc<Entry>> = kept.cloned().map(Arc::new).collect();
     ahead.extend(append.iter().filter(|entry| entry.index > applied).cloned());
     ahead.truncate(apply.0 as usize);
@@ -108,10 +92,7 @@ fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
         number: 0,
         follows: false,
         copied: None,
-        vote: vote.then_some(Vote {
-            term: last,
-            given_to: None,
-        }),
+        vote: vote.then_some(Vote { term: last, given_to: None }),
         append,
         apply: again.into_iter().chain(ahead).collect(),
         may_wait: false,
@@ -130,11 +111,8 @@ fn agree(steps: &[Step]) {
     let model = MemoryStore::new(7);
     let dir = TempDir::new().expect("a directory");
     let open = || {
-        let options = Options {
-            files: Some(1),
-            max_unfiled_rows: 3,
-            ..Options::new(dir.path(), 7)
-        };
+        let options =
+            Options { files: Some(1), max_unfiled_rows: 3, ..Options::new(dir.path(), 7) };
         SqliteStore::open(options).expect("opens")
     };
     let mut store = open();
@@ -146,10 +124,7 @@ fn agree(steps: &[Step]) {
                 let request = || StrictRequest::Commit(commit.clone());
                 let expected = strict(&model, request());
                 assert_eq!(strict(&*store, request()), expected);
-                assert!(matches!(
-                    expected,
-                    Ok(StrictReply::Done) | Err(StoreError::Io(_))
-                ));
+                assert!(matches!(expected, Ok(StrictReply::Done) | Err(StoreError::Io(_))));
             }
             None => {
                 if matches!(step, Step::Reopen { in_order: true }) {

@@ -11,36 +11,21 @@ use crate::protocol::strict::storage::{
 pub fn copy(store: &(impl Store + ?Sized), from: u32, to: u32) -> usize {
     let copied = |copied: Copied| {
         let copied = Some(Box::new(copied));
-        done(
-            store,
-            Commit {
-                copied,
-                ..commit(to, &[], &[])
-            },
-        );
+        done(store, Commit { copied, ..commit(to, &[], &[]) });
     };
     loop {
-        let keys = StrictRequest::Keys {
-            group: Partition(to),
-            limit: 3,
-        };
+        let keys = StrictRequest::Keys { group: Partition(to), limit: 3 };
         match strict(store, keys) {
             Ok(StrictReply::Keys(keys)) if keys.is_empty() => break,
-            Ok(StrictReply::Keys(keys)) => copied(Copied {
-                gone: keys,
-                lack: Some(Lack::Everything),
-                ..Copied::default()
-            }),
+            Ok(StrictReply::Keys(keys)) => {
+                copied(Copied { gone: keys, lack: Some(Lack::Everything), ..Copied::default() })
+            }
             other => panic!("not keys: {other:?}"),
         }
     }
     let (mut mark, mut pages) = (Some(Mark::Items { after: None }), 0);
     while let Some(from_mark) = mark {
-        let page = StrictRequest::Page {
-            group: Partition(from),
-            from: from_mark,
-            max_bytes: 500,
-        };
+        let page = StrictRequest::Page { group: Partition(from), from: from_mark, max_bytes: 500 };
         let Ok(StrictReply::Page(page)) = strict(store, page) else {
             panic!("not a page");
         };
@@ -71,9 +56,8 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
     assert_eq!(strict(store, joins), Ok(StrictReply::Done));
     assert_eq!(saved(store, 2).lack, Some(Lack::Everything));
     let long = "x".repeat(200);
-    let log: Vec<_> = (1..=30)
-        .map(|index| putting(index, &format!("item {}", index % 12), &long))
-        .collect();
+    let log: Vec<_> =
+        (1..=30).map(|index| putting(index, &format!("item {}", index % 12), &long)).collect();
     done(store, commit(0, &log, &log[..29]));
     // This group has other items, and a log that goes on after a gap.
     let old = [putting(1, "item 3", "old"), putting(2, "old", "old")];
@@ -84,10 +68,7 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
         for number in 0..12 {
             let item = format!("item {number}");
             let request = Some(name(number + 18));
-            assert_eq!(
-                look_up(store, to, &item, request),
-                look_up(store, 0, &item, request)
-            );
+            assert_eq!(look_up(store, to, &item, request), look_up(store, 0, &item, request));
         }
         assert_eq!(value(store, to, "old"), None);
         let copied = saved(store, to);
@@ -98,26 +79,13 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
         done(store, commit(to, &log[29..], &log[29..]));
     }
     // Who leaves a group keeps its vote, and how far it knew the log.
-    let vote = Vote {
-        term: 3,
-        given_to: None,
-    };
+    let vote = Vote { term: 3, given_to: None };
     let over = Copied {
-        state: Some((
-            State {
-                applied: (40, 9),
-                ..State::default()
-            },
-            false,
-        )),
+        state: Some((State { applied: (40, 9), ..State::default() }, false)),
         lack: Some(Lack::Everything),
         ..Copied::default()
     };
-    let leave = Commit {
-        vote: Some(vote),
-        copied: Some(Box::new(over)),
-        ..commit(1, &[], &[])
-    };
+    let leave = Commit { vote: Some(vote), copied: Some(Box::new(over)), ..commit(1, &[], &[]) };
     done(store, leave);
     let left = saved(store, 1);
     assert_eq!((left.vote, left.applied, left.first), (vote, (40, 9), 41));
@@ -125,17 +93,10 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
     let next = [putting(41, "a", "one")];
     done(store, commit(1, &next, &next));
     assert_eq!(value(store, 1, "a"), None);
-    let state = StrictRequest::Page {
-        group: Partition(1),
-        from: Mark::State,
-        max_bytes: 1_000,
-    };
+    let state = StrictRequest::Page { group: Partition(1), from: Mark::State, max_bytes: 1_000 };
     match strict(store, state) {
         Ok(StrictReply::Page(page)) => {
-            assert_eq!(
-                (page.state.applied.0, page.items, page.next),
-                (41, vec![], None)
-            );
+            assert_eq!((page.state.applied.0, page.items, page.next), (41, vec![], None));
         }
         other => panic!("not a page: {other:?}"),
     }

@@ -23,10 +23,7 @@ pub fn strict_items_are_listed_in_their_order(store: &impl Subject) {
         background: false,
     };
     let list = |group, listing: Listing| {
-        let request = StrictRequest::List {
-            group: Partition(group),
-            listing,
-        };
+        let request = StrictRequest::List { group: Partition(group), listing };
         match strict(store, request) {
             Ok(StrictReply::Listed(listed)) => listed,
             other => panic!("not a list: {other:?}"),
@@ -42,35 +39,21 @@ pub fn strict_items_are_listed_in_their_order(store: &impl Subject) {
     assert_eq!(whole.value, "value of d");
     assert_eq!((whole.state.is_some(), whole.ends_us), (true, Some(4)));
     let two = list(0, listing(2, true, Part::Heads));
-    assert_eq!(
-        (keys(&two), &two.reached),
-        (vec![key("e"), key("d")], &Some(key("d")))
-    );
+    assert_eq!((keys(&two), &two.reached), (vec![key("e"), key("d")], &Some(key("d"))));
     assert!(two.items.iter().all(|(_, item)| item.value.is_empty()));
     let rest = Listing {
         range: listing(9, true, Part::Heads).range.beyond(&key("d"), true),
         ..listing(3, true, Part::Values)
     };
     let rest = list(0, rest);
-    assert_eq!(
-        (keys(&rest), &rest.reached),
-        (vec![key("c"), key("b"), key("a")], &None)
-    );
+    assert_eq!((keys(&rest), &rest.reached), (vec![key("c"), key("b"), key("a")], &None));
     assert!(rest.items.iter().all(|(_, item)| item.state.is_none()));
-    let short = Listing {
-        max_bytes: 1,
-        ..listing(9, false, Part::Values)
-    };
+    let short = Listing { max_bytes: 1, ..listing(9, false, Part::Values) };
     assert_eq!(keys(&list(0, short)), [key("a")], "one at least");
     store.damage_strict(Partition(0), &key("c"));
-    let damaged = StrictRequest::List {
-        group: Partition(0),
-        listing: listing(9, false, Part::Heads),
-    };
-    assert!(matches!(
-        strict(store, damaged),
-        Err(StoreError::Corrupt(_))
-    ));
+    let damaged =
+        StrictRequest::List { group: Partition(0), listing: listing(9, false, Part::Heads) };
+    assert!(matches!(strict(store, damaged), Err(StoreError::Corrupt(_))));
 }
 
 pub fn changes_of_strict_items_are_noted_and_copied(store: &impl Subject) {
@@ -118,11 +101,7 @@ pub fn changes_of_strict_items_are_noted_and_copied(store: &impl Subject) {
     copy(store, 0, 1);
     for group in [0, 1] {
         let all = changes(group, None, 9).expect("all are there");
-        let expected = [
-            (key("a"), 5, true),
-            (key("b"), 6, false),
-            (key("c"), 8, false),
-        ];
+        let expected = [(key("a"), 5, true), (key("b"), 6, false), (key("c"), 8, false)];
         assert_eq!(tell(&all), expected);
         assert_eq!((all.reached, all.done), (Version(9 + OFFSET), true));
         assert_eq!(all.changes[2].left, Left::Ended);
@@ -165,18 +144,10 @@ pub fn a_deleted_strict_table_leaves_nothing(store: &impl Subject) {
     for group in [0, 1] {
         done(store, commit(group, &log[..4], &log[..4]));
     }
-    let is_there = |group, item| {
-        look_up(store, group, item, None)
-            .expect("reads")
-            .0
-            .is_some()
-    };
+    let is_there = |group, item| look_up(store, group, item, None).expect("reads").0.is_some();
     let ended = |group: usize| store.strict().expect("reads").groups[group].ended.clone();
     done(store, commit(0, &log[4..5], &log[4..5]));
-    assert_eq!(
-        ["a", "b", "c"].map(|item| is_there(0, item)),
-        [false, false, true]
-    );
+    assert_eq!(["a", "b", "c"].map(|item| is_there(0, item)), [false, false, true]);
     assert_eq!(ended(0).unfinished(), Some(table));
     done(store, commit(0, &log[5..], &log[5..]));
     assert!(!is_there(0, "c"));

@@ -41,16 +41,13 @@ impl Keeper {
     }
 
     fn on_change(&mut self, change: &LeafChange) {
-        let LeafChange {
-            key, before, after, ..
-        } = change;
+        let LeafChange { key, before, after, .. } = change;
         let known = match after {
             Some(after) => self.states.insert(key.clone(), *after),
             None => self.states.remove(key),
         };
         if known != *before || before == after {
-            self.failures
-                .push(format!("{change:?} follows on {known:?}"));
+            self.failures.push(format!("{change:?} follows on {known:?}"));
         }
         self.tree.change(key, *before, *after);
         if let Some(derivation) = &mut self.derivation
@@ -175,10 +172,7 @@ impl<S: Subject> Watch<S> {
                 self.submit(partition, write);
             }
             Step::Sync(p, k, counter) => {
-                let sync = Mutation::Sync {
-                    set: foreign_set(*counter, "theirs"),
-                    max_actors: 20,
-                };
+                let sync = Mutation::Sync { set: foreign_set(*counter, "theirs"), max_actors: 20 };
                 self.submit(partition, update(*p, &name(k), sync, vec![]));
             }
             Step::Forget(_, names) => {
@@ -189,11 +183,7 @@ impl<S: Subject> Watch<S> {
                     .filter_map(|key| Some((key.clone(), *keeper.states.get(&key)?)))
                     .collect();
                 drop(keeper);
-                let request = StoreRequest::Forget {
-                    partition,
-                    items,
-                    hints: true,
-                };
+                let request = StoreRequest::Forget { partition, items, hints: true };
                 self.submit(partition, request);
             }
             Step::Deliver(_) => {
@@ -203,11 +193,8 @@ impl<S: Subject> Watch<S> {
             Step::Derive(_, limit) => {
                 let mut keeper = self.keeper(partition);
                 if keeper.derivation.is_none() {
-                    keeper.derivation = Some(Derivation {
-                        tree: Tree::new(WIDTH),
-                        cursor: None,
-                        limit: *limit,
-                    });
+                    keeper.derivation =
+                        Some(Derivation { tree: Tree::new(WIDTH), cursor: None, limit: *limit });
                     drop(keeper);
                     self.derive(partition);
                 }
@@ -244,11 +231,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 fn trees_follow_the_rows<S: Subject>(store: Arc<S>, lists: &[Vec<Step>]) {
     let (answered, answers) = mpsc::channel();
     let keepers = (0..PARTITIONS).map(|_| Mutex::new(Keeper::new())).collect();
-    let watch = Watch {
-        store,
-        keepers: Arc::new(keepers),
-        answered,
-    };
+    let watch = Watch { store, keepers: Arc::new(keepers), answered };
     std::thread::scope(|scope| {
         for (list, number) in lists.iter().zip(1u64..) {
             let watch = watch.clone();
@@ -259,11 +242,7 @@ fn trees_follow_the_rows<S: Subject>(store: Arc<S>, lists: &[Vec<Step>]) {
             });
         }
     });
-    let Watch {
-        store,
-        keepers,
-        answered,
-    } = watch;
+    let Watch { store, keepers, answered } = watch;
     drop(answered);
     answers.iter().for_each(drop);
     for (keeper, partition) in keepers.iter().zip(0..) {

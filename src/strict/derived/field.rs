@@ -127,13 +127,7 @@ fn number(text: &str) -> Option<(Vec<u8>, usize)> {
     let place = (place - fraction.len() as i64).cast_unsigned() ^ (1 << 63);
     let digits = digits.trim_end_matches('0');
     // The end is marked, so that a longer negative number comes before its beginning.
-    let mut bytes = [
-        &[POSITIVE],
-        &place.to_be_bytes()[..],
-        digits.as_bytes(),
-        &[1],
-    ]
-    .concat();
+    let mut bytes = [&[POSITIVE], &place.to_be_bytes()[..], digits.as_bytes(), &[1]].concat();
     if text.starts_with('-') {
         bytes.iter_mut().for_each(|byte| *byte = !*byte);
         bytes[0] = NEGATIVE;

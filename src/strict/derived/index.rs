@@ -163,10 +163,7 @@ impl Index {
         let has_copy = self.is_within && item.value.len() <= MAX_COPY_BYTES;
         let entry = Entry {
             key: key.clone(),
-            item: has_copy.then(|| Item {
-                state: None,
-                ..item.clone()
-            }),
+            item: has_copy.then(|| Item { state: None, ..item.clone() }),
         };
         let bytes = postcard::to_stdvec(&entry).expect("an entry encodes into memory");
         bytes.into()
@@ -177,10 +174,7 @@ impl Index {
         let head = self.head(&lookup.partition_key, lookup.value.as_ref());
         let with = |field: &Field| [&head, field.bytes()].concat();
         let prefix = lookup.prefix.as_ref().map_or_else(|| head.clone(), with);
-        let (mut start, mut end) = (
-            lookup.start.as_ref().map(with),
-            lookup.end.as_ref().map(with),
-        );
+        let (mut start, mut end) = (lookup.start.as_ref().map(with), lookup.end.as_ref().map(with));
         if let Some(value) = lookup.value.as_ref().filter(|_| self.sorts_by_first()) {
             let next = with(&value.next());
             start = start.max(Some(with(value)));

@@ -111,10 +111,7 @@ impl Adopted {
             None => index.is_born_with_table,
         };
         let built = derivation.indexes.iter().filter(is_built);
-        Adopted {
-            built: built.map(|index| index.shelf).collect(),
-            derivation,
-        }
+        Adopted { built: built.map(|index| index.shelf).collect(), derivation }
     }
 }
 
@@ -125,15 +122,9 @@ pub enum Chore {
     /// built. With a shelf, that index is built from now on.
     Adopt { built: Option<Shelf> },
     /// Writes the entry of the request's item anew, and removes the `stale` one unless that is it.
-    Mend {
-        index: Shelf,
-        stale: Option<ItemKey>,
-    },
+    Mend { index: Shelf, stale: Option<ItemKey> },
     /// Brings changes of entries from another group. The request's key is that group's mark.
-    Deliver {
-        from: Partition,
-        letters: Vec<Letter>,
-    },
+    Deliver { from: Partition, letters: Vec<Letter> },
     /// Removes rows, unless the group knows a later revision of the table of the request's key.
     Remove { keys: Vec<ItemKey>, revision: u64 },
 }

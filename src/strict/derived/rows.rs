@@ -55,9 +55,7 @@ pub fn unasked(key: ItemKey, change: Change, now_us: u64) -> Write {
             name: Name([0; 16]),
             digest: 0,
             sent_us: 0,
-            verdict: Verdict::Done {
-                version: Version(0),
-            },
+            verdict: Verdict::Done { version: Version(0) },
         },
     }
 }
@@ -87,13 +85,8 @@ pub fn judge(request: &Request, chore: &Chore, present: &Present<'_>) -> Outcome
         _ => Change::Keep,
     };
     let mut write = unasked(request.key.clone(), changed, present.now_us);
-    write.answer.verdict = Verdict::Done {
-        version: present.next,
-    };
-    Outcome::Log {
-        write,
-        present: None,
-    }
+    write.answer.verdict = Verdict::Done { version: present.next };
+    Outcome::Log { write, present: None }
 }
 
 /// The key and the value of an item's entry. What is too long for the index was there before it.
@@ -105,17 +98,12 @@ fn entry(index: &Index, key: &ItemKey, item: Option<&Item>) -> Option<(ItemKey, 
 impl Rows {
     /// No rows yet; the first one gets this version.
     pub fn new(next: Version, now_us: u64) -> Self {
-        Rows {
-            next,
-            now_us,
-            writes: Vec::new(),
-        }
+        Rows { next, now_us, writes: Vec::new() }
     }
 
     /// Adds a change of a row.
     pub fn add(&mut self, key: ItemKey, change: Change) {
-        self.writes
-            .push(Arc::new(unasked(key, change, self.now_us)));
+        self.writes.push(Arc::new(unasked(key, change, self.now_us)));
         self.next.0 += 1;
     }
 
@@ -132,9 +120,7 @@ impl Rows {
             check(derivation, key, new)?;
         }
         let claim = written.before.and_then(Claim::of);
-        let old = claim
-            .as_ref()
-            .map_or(written.before, |it| it.before.as_ref());
+        let old = claim.as_ref().map_or(written.before, |it| it.before.as_ref());
         let (claimed, new) = (claim.clone().and_then(|it| it.left(true)), new.as_ref());
         for index in &derivation.indexes {
             let [old, claimed, new] = [old, claimed.as_ref(), new].map(|it| entry(index, key, it));
@@ -153,10 +139,7 @@ impl Rows {
                 version: new.or(claimed_at).map_or(written.version, |it| it.version),
                 old: old.cloned(),
                 new: match (new, &write.change) {
-                    (Some(item), _) => Left::Item(Box::new(Item {
-                        state: None,
-                        ..item.clone()
-                    })),
+                    (Some(item), _) => Left::Item(Box::new(Item { state: None, ..item.clone() })),
                     (None, Change::End) => Left::Ended,
                     (None, _) => Left::Nothing,
                 },
@@ -196,11 +179,8 @@ impl Rows {
                     let put = unasked(key.clone(), change(Some(value.clone())), at_us);
                     put.made(Version(0)).flatten()
                 });
-                let of_entry = Claim {
-                    of: claim.of,
-                    before,
-                    after: after.map_or(After::Gone, After::Item),
-                };
+                let of_entry =
+                    Claim { of: claim.of, before, after: after.map_or(After::Gone, After::Item) };
                 self.add(key.clone(), of_entry.lay(None));
             }
         }
@@ -235,11 +215,7 @@ impl Rows {
                 continue;
             }
             let number = self.next;
-            let letter = Letter {
-                number,
-                entry,
-                value,
-            };
+            let letter = Letter { number, entry, value };
             self.add(Letter::key(number), change(Some(letter.write())));
         }
     }

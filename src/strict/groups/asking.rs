@@ -126,11 +126,7 @@ impl Asking {
         let all = all.map(|(number, question)| (question.due_ms, *number));
         let (mut due, later): (Vec<_>, Vec<_>) = all.partition(|(due_ms, _)| *due_ms <= now_ms);
         due.sort_unstable();
-        self.due_ms = later
-            .iter()
-            .map(|(due_ms, _)| *due_ms)
-            .min()
-            .unwrap_or(u64::MAX);
+        self.due_ms = later.iter().map(|(due_ms, _)| *due_ms).min().unwrap_or(u64::MAX);
         due.into_iter().map(|(_, number)| number).collect()
     }
 
@@ -221,9 +217,7 @@ impl Groups {
     /// Asks whoever should know: the one that a hint names, or else the likeliest.
     fn ask(&mut self, question: Asked, hint: Option<NodeId>) {
         let to = hint.or_else(|| self.likeliest(&question));
-        let relay = self
-            .relay_for(&question)
-            .filter(|_| to == Some(self.shell.me.node));
+        let relay = self.relay_for(&question).filter(|_| to == Some(self.shell.me.node));
         match relay {
             Some(relay) => self.put_to(question, Some(relay), true),
             None => self.put_to(question, to, false),
@@ -270,10 +264,7 @@ impl Groups {
             return self.shell.ask(to, ask);
         }
         let served = Served {
-            asker: Asker {
-                node: to,
-                question: number,
-            },
+            asker: Asker { node: to, question: number },
             deadline_ms: now_ms + timeout_ms,
             request,
             _room: None,
@@ -341,10 +332,7 @@ impl Groups {
                 question.asked = None;
                 self.give_up(question);
             }
-            Reply::Elsewhere {
-                leader,
-                may_be_done,
-            } => {
+            Reply::Elsewhere { leader, may_be_done } => {
                 question.asked = None;
                 question.avoided = None;
                 question.may_be_done |= may_be_done;
@@ -443,24 +431,17 @@ impl Groups {
     /// member may know one that this node does not hear.
     fn look_around(&mut self, number: u64, mut question: Asked) {
         let me = self.shell.me.node;
-        let asker = Asker {
-            node: me,
-            question: number,
-        };
+        let asker = Asker { node: me, question: number };
         let down = self.shell.down.clone();
         let group = self.groups.get_mut(&question.request.partition);
         let other = group.and_then(|group| {
-            let other = group
-                .nodes()
-                .find(|node| *node != me && !down.contains(node));
+            let other = group.nodes().find(|node| *node != me && !down.contains(node));
             other.filter(|_| question.may_relay() && !group.leads && group.unpark(asker).is_some())
         });
         if other.is_some() {
             return self.put_to(question, other, true);
         }
-        question.due_ms = question
-            .deadline_ms
-            .min(self.shell.now_ms() + question.patience_ms);
+        question.due_ms = question.deadline_ms.min(self.shell.now_ms() + question.patience_ms);
         self.asking.keep(number, question);
     }
 
@@ -481,9 +462,7 @@ impl Groups {
         question.lose();
         let response = match self.not_ready() {
             Some(refusal) => refusal,
-            None => Refusal::QuorumUnmet {
-                may_be_done: question.may_be_done,
-            },
+            None => Refusal::QuorumUnmet { may_be_done: question.may_be_done },
         };
         self.finish(question, Response::Refused(response));
     }

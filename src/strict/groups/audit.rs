@@ -136,19 +136,11 @@ impl Group {
         for member in &members.voters {
             let is_away = shell.down.contains(&member.node);
             if member.node != shell.me.node && !is_away && !members.keeps_log_alone(*member) {
-                let ask = Talk::Ask {
-                    number,
-                    from: from.clone(),
-                    applied: comparison.at,
-                };
+                let ask = Talk::Ask { number, from: from.clone(), applied: comparison.at };
                 shell.talk(member.node, group, ask);
             }
         }
-        let read = StrictRequest::Page {
-            group,
-            from,
-            max_bytes: PAGE_BYTES,
-        };
+        let read = StrictRequest::Page { group, from, max_bytes: PAGE_BYTES };
         shell.store(read, Job::Audit(group, number));
     }
 
@@ -197,9 +189,7 @@ impl Groups {
     fn begin_comparison(&mut self) {
         let present = self.audit.place.0;
         let later = self.groups.range(present..);
-        let earlier = self
-            .groups
-            .range((Bound::Unbounded, Bound::Excluded(present)));
+        let earlier = self.groups.range((Bound::Unbounded, Bound::Excluded(present)));
         let led = later.chain(earlier).find(|(_, group)| group.leads);
         let led = led.map(|(partition, _)| *partition);
         self.audit.due_ms = self.shell.now_ms() + PATIENCE_MS;

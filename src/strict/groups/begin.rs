@@ -106,12 +106,7 @@ impl Groups {
                     self.on_asked_for_holdings(from, number);
                     continue;
                 }
-                founding::Message::Holds {
-                    number,
-                    founding,
-                    life,
-                    holdings,
-                } => {
+                founding::Message::Holds { number, founding, life, holdings } => {
                     let is_known = founding == self.shell.founding;
                     let holdings = if is_known { holdings } else { Vec::new() };
                     self.on_holdings(Member { node: from, life }, number, holdings);

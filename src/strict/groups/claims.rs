@@ -73,13 +73,7 @@ struct Listing {
 #[derive(Debug)]
 pub(super) enum Errand {
     /// A reader met a claim, when the group had this version.
-    Read {
-        reign: u64,
-        round: Option<Round>,
-        served: Served,
-        claim: Box<Claim>,
-        at: Version,
-    },
+    Read { reign: u64, round: Option<Round>, served: Served, claim: Box<Claim>, at: Version },
     /// A list did.
     List { list: u64, of: Try },
     /// The claim on this item is in the way.
@@ -108,17 +102,14 @@ impl Claims {
         if self.met.is_empty() {
             return Vec::new();
         }
-        self.met
-            .remove(key)
-            .map_or_else(Vec::new, |met| met.waiting)
+        self.met.remove(key).map_or_else(Vec::new, |met| met.waiting)
     }
 
     /// Whether nothing was heard of a transaction's coordinator for so long that it may be ended.
     /// `who` asks about it.
     fn is_silent(&mut self, of: &Try, who: Who, now_ms: u64) -> bool {
         if self.heard.len() > MAX_HEARD {
-            self.heard
-                .retain(|_, heard_ms| now_ms < *heard_ms + SILENT_MS);
+            self.heard.retain(|_, heard_ms| now_ms < *heard_ms + SILENT_MS);
         }
         match who {
             Who::Reader => false,
@@ -178,13 +169,7 @@ impl Group {
         }
         let question = about(&claim.of, Who::Reader);
         let timeout_ms = served.deadline_ms.saturating_sub(shell.now_ms());
-        let errand = Errand::Read {
-            reign: self.reign,
-            round,
-            served,
-            claim: Box::new(claim),
-            at,
-        };
+        let errand = Errand::Read { reign: self.reign, round, served, claim: Box::new(claim), at };
         shell.send(Job::Errand(self.id, errand), question, timeout_ms);
     }
 
@@ -235,11 +220,7 @@ impl Group {
             }
             return met.waiting.extend(served);
         }
-        let met = Met {
-            of,
-            waiting: served.into_iter().collect(),
-            due_ms: None,
-        };
+        let met = Met { of, waiting: served.into_iter().collect(), due_ms: None };
         self.claims.met.insert(key.clone(), met);
         self.clear(shell, key.clone(), of);
     }
@@ -272,13 +253,7 @@ impl Group {
     pub(super) fn on_told(&mut self, shell: &mut Shell, errand: Errand, response: Response) {
         match errand {
             Errand::Read { reign, served, .. } if reign != self.reign => self.take(shell, served),
-            Errand::Read {
-                round,
-                served,
-                claim,
-                at,
-                ..
-            } => match response {
+            Errand::Read { round, served, claim, at, .. } => match response {
                 Response::Decided(decision) => {
                     let item = judging::seen(*claim, decision.as_deref());
                     self.show_now(shell, served, round, (item, at));
@@ -313,10 +288,7 @@ impl Group {
             partition: self.id,
             key: key.clone(),
             ask: Ask::Step(Box::new(Step::Settle { of, committed })),
-            attempt: Attempt {
-                name,
-                ..about(&of, Who::Stranger).attempt
-            },
+            attempt: Attempt { name, ..about(&of, Who::Stranger).attempt },
         };
         let errand = Job::Errand(self.id, Errand::Cleared { key });
         shell.send(errand, request, PATIENCE_MS);
@@ -354,11 +326,7 @@ impl Group {
         let number = shell.last_job() + 1;
         for of in unknown.into_values() {
             let errand = Errand::List { list: number, of };
-            shell.send(
-                Job::Errand(self.id, errand),
-                about(&of, Who::Reader),
-                timeout_ms,
-            );
+            shell.send(Job::Errand(self.id, errand), about(&of, Who::Reader), timeout_ms);
         }
         self.claims.lists.insert(number, list);
     }
@@ -404,10 +372,7 @@ impl Group {
         };
         let items = list.listed.items.into_iter();
         let items = items.filter_map(|(key, item)| Some((key, show(item)?)));
-        let listed = Listed {
-            items: items.collect(),
-            reached: list.listed.reached,
-        };
+        let listed = Listed { items: items.collect(), reached: list.listed.reached };
         let ready = Ready {
             asker: list.served.asker,
             response: Response::Listed(listed),

@@ -46,10 +46,7 @@ mod tests {
 
     #[test]
     fn one_wrong_clock_among_three_changes_nothing() {
-        let now = |wall_us| Now {
-            wall_us,
-            monotonic_ms: 5,
-        };
+        let now = |wall_us| Now { wall_us, monotonic_ms: 5 };
         let hour_us = 3_600_000_000;
         let mut clocks = Clocks::default();
         clocks.on_time(now(9 * hour_us), NodeId(1), 9 * hour_us);

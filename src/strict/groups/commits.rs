@@ -35,10 +35,7 @@ impl Commits {
     /// Numbers begin after the node's last job, so that they are above those of an earlier member of
     /// the group in this process.
     pub fn after(last_job: u64) -> Self {
-        Commits {
-            last: last_job,
-            ..Commits::default()
-        }
+        Commits { last: last_job, ..Commits::default() }
     }
 }
 

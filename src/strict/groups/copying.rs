@@ -216,19 +216,12 @@ impl Group {
                     self.go_on_copying(shell);
                 }
             }
-            Talk::Ask {
-                number,
-                from: mark,
-                applied,
-            } => {
+            Talk::Ask { number, from: mark, applied } => {
                 let is_member = self.nodes().any(|node| node == from);
                 let is_new = self.stored.0 >= applied || broken(Variant::OlderPageTaken);
                 if self.copying.is_none() && is_member && is_new {
-                    let page = StrictRequest::Page {
-                        group: self.id,
-                        from: mark,
-                        max_bytes: PAGE_BYTES,
-                    };
+                    let page =
+                        StrictRequest::Page { group: self.id, from: mark, max_bytes: PAGE_BYTES };
                     let group = self.id;
                     let to = from;
                     shell.store(page, Job::Page { group, to, number });
@@ -239,11 +232,7 @@ impl Group {
                     self.on_page(shell, number, page);
                 }
             }
-            Talk::AskRow {
-                number,
-                key,
-                applied,
-            } => {
+            Talk::AskRow { number, key, applied } => {
                 if self.nodes().any(|node| node == from) {
                     self.on_asked_for_row(shell, (from, number), key, applied);
                 }
@@ -272,10 +261,7 @@ impl Group {
         // The store must know before anything goes.
         self.commit_copied(
             shell,
-            Copied {
-                lack: Some(Lack::Everything),
-                ..Copied::default()
-            },
+            Copied { lack: Some(Lack::Everything), ..Copied::default() },
             None,
         );
     }
@@ -303,10 +289,7 @@ impl Group {
         if std::mem::take(&mut copying.rests) {
             copying.pause(shell, 0);
         }
-        if copying
-            .due_ms()
-            .is_none_or(|due_ms| shell.now_ms() < due_ms)
-        {
+        if copying.due_ms().is_none_or(|due_ms| shell.now_ms() < due_ms) {
             return;
         }
         if let Step::Page(_) = copying.step {
@@ -336,15 +319,8 @@ impl Group {
                 copying.step = Step::Store(number);
                 copying.is_settled = self.stored.0 >= copying.given;
                 let group = self.id;
-                let limit = if broken(Variant::OldItemsStay) {
-                    0
-                } else {
-                    KEYS
-                };
-                shell.store(
-                    StrictRequest::Keys { group, limit },
-                    Job::Keys(group, number),
-                );
+                let limit = if broken(Variant::OldItemsStay) { 0 } else { KEYS };
+                shell.store(StrictRequest::Keys { group, limit }, Job::Keys(group, number));
             }
             Some(Lack::Everything) if is_over => self.leave(shell),
             // The leader is about to say whether this member shall have the items, unless the member
@@ -379,11 +355,7 @@ impl Group {
     fn leave(&mut self, shell: &mut Shell) {
         let forgets = broken(Variant::LeaverForgets);
         let state = State {
-            applied: if forgets {
-                self.stored
-            } else {
-                self.raft.reached().max(self.stored)
-            },
+            applied: if forgets { self.stored } else { self.raft.reached().max(self.stored) },
             forgotten_us: u64::MAX,
             ..State::default()
         };
@@ -425,23 +397,15 @@ impl Group {
             return copying.pause(shell, PATIENCE_MS);
         };
         let from = match &copying.lack {
-            Some(Lack::Items { after, .. }) => Mark::Items {
-                after: after.clone(),
-            },
-            Some(Lack::Answers { .. }) => Mark::Answers {
-                after: copying.answers_after,
-            },
+            Some(Lack::Items { after, .. }) => Mark::Items { after: after.clone() },
+            Some(Lack::Answers { .. }) => Mark::Answers { after: copying.answers_after },
             _ if keeps_log => Mark::State,
             _ => Mark::Items { after: None },
         };
         let number = (shell.dice)();
         copying.step = Step::Page(number);
         copying.due_ms = shell.now_ms() + PATIENCE_MS;
-        let ask = Talk::Ask {
-            number,
-            from,
-            applied: copying.given,
-        };
+        let ask = Talk::Ask { number, from, applied: copying.given };
         shell.talk(source, self.id, ask);
     }
 
@@ -467,11 +431,7 @@ impl Group {
     }
 
     fn let_go(&mut self, shell: &mut Shell, keys: Vec<ItemKey>) {
-        let copied = Copied {
-            gone: keys,
-            lack: Some(Lack::Everything),
-            ..Copied::default()
-        };
+        let copied = Copied { gone: keys, lack: Some(Lack::Everything), ..Copied::default() };
         self.commit_copied(shell, copied, None);
     }
 
@@ -511,11 +471,7 @@ impl Group {
         }
         if copying.lacks_log {
             copying.lacks_log = false;
-            let copied = Copied {
-                state,
-                lack: copying.lack.clone(),
-                ..Copied::default()
-            };
+            let copied = Copied { state, lack: copying.lack.clone(), ..Copied::default() };
             return self.commit_copied(shell, copied, saved);
         }
         let seen = match &copying.lack {

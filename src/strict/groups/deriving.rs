@@ -121,12 +121,7 @@ impl Group {
                 }
             }
             (_, Some(adopted)) => {
-                let written = Written {
-                    write,
-                    version,
-                    before,
-                    transaction: None,
-                };
+                let written = Written { write, version, before, transaction: None };
                 rows.derive(&adopted.derivation, written)?;
             }
             (_, None) => {}

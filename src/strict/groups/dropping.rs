@@ -116,12 +116,7 @@ impl Group {
                 background: served.is_none(),
             },
         };
-        let job = Job::Drop {
-            group: self.id,
-            reign: self.reign,
-            table,
-            served,
-        };
+        let job = Job::Drop { group: self.id, reign: self.reign, table, served };
         let number = shell.store(read, job);
         self.overlay.begin_read(number);
     }
@@ -165,12 +160,8 @@ impl Group {
             let newer = newer.into_iter().filter(|(_, (_, left))| left.is_some());
             keys.extend(newer.map(|(key, _)| key));
         }
-        let dropped = Dropped {
-            table,
-            at_us: shell.time_us,
-            keys: keys.into_iter().collect(),
-            is_last,
-        };
+        let dropped =
+            Dropped { table, at_us: shell.time_us, keys: keys.into_iter().collect(), is_last };
         let command = Command::Drop(Arc::new(dropped));
         let proposed = self.raft.propose(shell.now_ms(), command, &mut self.deeds);
         let Some(index) = proposed else {
@@ -189,10 +180,7 @@ impl Group {
         let version = self.overlay.version(index);
         let ready = Ready {
             asker: served.asker,
-            response: Response::Written {
-                verdict: Verdict::Done { version },
-                present: None,
-            },
+            response: Response::Written { verdict: Verdict::Done { version }, present: None },
             is_logged: true,
         };
         let mut given = Vec::new();
@@ -270,12 +258,7 @@ impl Groups {
             }
         }
         let drops = &mut self.shell.drops;
-        drops.due_ms = now_ms
-            + if busy > 0 || drops.cleans {
-                PAUSE_MS
-            } else {
-                LOOK_MS
-            };
+        drops.due_ms = now_ms + if busy > 0 || drops.cleans { PAUSE_MS } else { LOOK_MS };
         if drops.cleans && !drops.is_cleaning {
             (drops.cleans, drops.is_cleaning) = (false, true);
             self.shell.store(StrictRequest::Clean, Job::Clean);

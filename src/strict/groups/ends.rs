@@ -113,13 +113,7 @@ pub(super) struct Sweep {
 impl Default for Sweep {
     /// A node that has just started knows nothing, and looks.
     fn default() -> Self {
-        Sweep {
-            next_us: Some(0),
-            noted_us: None,
-            is_asked: false,
-            from_us: 0,
-            look_ms: 0,
-        }
+        Sweep { next_us: Some(0), noted_us: None, is_asked: false, from_us: 0, look_ms: 0 }
     }
 }
 
@@ -168,10 +162,7 @@ impl Groups {
             return;
         }
         (sweep.is_asked, sweep.noted_us) = (true, None);
-        let ends = StrictRequest::Ends {
-            from_us: sweep.from_us,
-            limit: TOGETHER,
-        };
+        let ends = StrictRequest::Ends { from_us: sweep.from_us, limit: TOGETHER };
         self.shell.store(ends, Job::Ends);
     }
 
@@ -203,18 +194,10 @@ impl Groups {
 
     /// A read that no client waits for.
     fn unasked(&self, partition: Partition, key: ItemKey) -> Served {
-        let request = Request {
-            partition,
-            key,
-            ask: Ask::Get,
-            attempt: Attempt::UNNAMED,
-        };
+        let request = Request { partition, key, ask: Ask::Get, attempt: Attempt::UNNAMED };
         Served {
             // Questions of clients have higher numbers.
-            asker: Asker {
-                node: self.shell.me.node,
-                question: 0,
-            },
+            asker: Asker { node: self.shell.me.node, question: 0 },
             request: Arc::new(request),
             deadline_ms: self.shell.now_ms() + PAUSE_MS,
             _room: None,

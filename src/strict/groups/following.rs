@@ -109,8 +109,7 @@ impl Group {
             Left::Item(item) => !is_claimed(item),
             Left::Nothing | Left::Ended => true,
         };
-        told.changes
-            .retain(|changed| is_last(changed) && is_free(changed));
+        told.changes.retain(|changed| is_last(changed) && is_free(changed));
         if !told.done {
             return told;
         }

@@ -118,12 +118,9 @@ pub(in super::super) enum Message {
 impl Message {
     /// Returns true if all ballots, proposals and group reports in the message are within bounds.
     pub fn is_well_formed(&self) -> bool {
-        self.ballot()
-            .is_none_or(|ballot| in_range(&[ballot.number]))
+        self.ballot().is_none_or(|ballot| in_range(&[ballot.number]))
             && match self {
-                Message::Promise {
-                    accepted, holdings, ..
-                } => {
+                Message::Promise { accepted, holdings, .. } => {
                     accepted.iter().all(|(_, founded)| founded.is_well_formed())
                         && holdings.iter().all(Holding::is_well_formed)
                 }
@@ -226,10 +223,7 @@ impl Founding {
             None => Note::default(),
             Some(bytes) => postcard::from_bytes(bytes).map_err(|error| error.to_string())?,
         };
-        Ok(Founding {
-            note,
-            ..Founding::unknown(me)
-        })
+        Ok(Founding { note, ..Founding::unknown(me) })
     }
 
     /// For a node that has not heard of any founding.
@@ -364,11 +358,7 @@ impl Founding {
             return;
         };
         self.highest = self.highest.max(self.note.promised.number) + 1;
-        let ballot = Ballot {
-            after: self.last(),
-            number: self.highest,
-            by: self.me.node.0,
-        };
+        let ballot = Ballot { after: self.last(), number: self.highest, by: self.me.node.0 };
         let attempt = Attempt {
             ballot,
             nodes,
@@ -418,12 +408,7 @@ impl Founding {
                 let promised = self.note.promised;
                 letters.push((from, Message::Outbid { promised }));
             }
-            Message::Promise {
-                ballot,
-                life,
-                accepted,
-                holdings,
-            } => {
+            Message::Promise { ballot, life, accepted, holdings } => {
                 let member = Member { node: from, life };
                 let attempt = self.attempt.as_mut();
                 let attempt = attempt.filter(|it| it.ballot == ballot && it.proposed.is_none());
@@ -475,9 +460,7 @@ impl Founding {
         if attempt.nodes.iter().all(|node| by.contains(node))
             && let Some(founded) = attempt.proposed.clone()
         {
-            letters.extend(attempt.to_all(&Message::Decided {
-                founded: founded.clone(),
-            }));
+            letters.extend(attempt.to_all(&Message::Decided { founded: founded.clone() }));
             self.decide(founded);
         }
     }
@@ -494,10 +477,7 @@ impl Founding {
             return;
         }
         self.note = Note {
-            promised: Ballot {
-                after: founded.id,
-                ..Ballot::default()
-            },
+            promised: Ballot { after: founded.id, ..Ballot::default() },
             last: Some(founded),
             accepted: None,
         };
@@ -511,10 +491,7 @@ impl Founded {
         // The id 0 means that no bootstrap has happened.
         self.id != 0
             && in_range(&[self.offset])
-            && self
-                .groups
-                .iter()
-                .all(|(_, voters)| voters.len() <= MAX_MEMBERS)
+            && self.groups.iter().all(|(_, voters)| voters.len() <= MAX_MEMBERS)
             && self.anew.iter().all(Anew::is_well_formed)
     }
 
@@ -523,13 +500,10 @@ impl Founded {
         let place = |node: &NodeId| members.iter().position(|member| member.node == *node);
         let places = |nodes: &Vec<NodeId>| {
             let places = nodes.iter().filter_map(place);
-            places
-                .filter_map(|place| u16::try_from(place).ok())
-                .collect()
+            places.filter_map(|place| u16::try_from(place).ok()).collect()
         };
-        let mut groups: Vec<_> = (wish.owners.iter())
-            .map(|(group, nodes)| (*group, places(nodes)))
-            .collect();
+        let mut groups: Vec<_> =
+            (wish.owners.iter()).map(|(group, nodes)| (*group, places(nodes))).collect();
         groups.sort_unstable();
         Founded {
             id: means.id,
@@ -547,22 +521,15 @@ impl Founded {
     pub fn members(&self, group: Partition) -> impl Iterator<Item = Member> + Clone {
         let found = (self.groups).binary_search_by_key(&group, |(partition, _)| *partition);
         let places = found.map_or(&[][..], |found| &self.groups[found].1);
-        places
-            .iter()
-            .filter_map(|place| self.members.get(usize::from(*place)))
-            .copied()
+        places.iter().filter_map(|place| self.members.get(usize::from(*place))).copied()
     }
 
     /// The partitions that this member got, with all their members.
     pub fn groups_of(&self, member: Member) -> Vec<(Partition, Members)> {
         let all = self.groups.iter().map(|(group, _)| {
-            let members = Members {
-                voters: self.members(*group).collect(),
-                ..Members::default()
-            };
+            let members = Members { voters: self.members(*group).collect(), ..Members::default() };
             (*group, members)
         });
-        all.filter(|(_, members)| members.voters.contains(&member))
-            .collect()
+        all.filter(|(_, members)| members.voters.contains(&member)).collect()
     }
 }

@@ -191,11 +191,7 @@ impl Group {
 
     fn carry_out_one(&mut self, shell: &mut Shell, deed: Deed) {
         match deed {
-            Deed::Save {
-                number,
-                vote,
-                append,
-            } => {
+            Deed::Save { number, vote, append } => {
                 if !self.work.as_ref().is_none_or(|work| work.takes(&append)) {
                     self.submit(shell);
                 }
@@ -216,11 +212,7 @@ impl Group {
             }
             Deed::Fetch { from } => {
                 let group = self.id;
-                let request = StrictRequest::Entries {
-                    group,
-                    from,
-                    max_bytes: raft::FETCH_BYTES,
-                };
+                let request = StrictRequest::Entries { group, from, max_bytes: raft::FETCH_BYTES };
                 shell.store(request, Job::Entries { group, from });
             }
             // Without items this member has nothing that could help. Nor may it wait for its first
@@ -340,20 +332,14 @@ impl Group {
         self.parked.extend(self.claims.end());
         let leader = leader.map(|leader| leader.node);
         for ready in self.waits.end() {
-            let reply = Reply::Elsewhere {
-                leader,
-                may_be_done: ready.is_logged,
-            };
+            let reply = Reply::Elsewhere { leader, may_be_done: ready.is_logged };
             shell.reply(ready.asker, reply);
         }
         self.give_back_damaged(shell, leader);
         if leader.is_some() {
             // It was just heard of, so it is there, whatever the detector says.
             for served in std::mem::take(&mut self.parked) {
-                let reply = Reply::Elsewhere {
-                    leader,
-                    may_be_done: false,
-                };
+                let reply = Reply::Elsewhere { leader, may_be_done: false };
                 shell.reply(served.asker, reply);
             }
         }
@@ -379,14 +365,8 @@ impl Group {
         let copy_ms = copying.and_then(|copying| copying.due_ms());
         let mend_ms = self.mending.as_ref().and_then(|mending| mending.due_ms());
         let agreement_ms = self.raft.next_deadline_ms();
-        let wanted = [
-            agreement_ms,
-            retry_ms,
-            copy_ms,
-            mend_ms,
-            self.claims.due_ms(),
-            self.post.due_ms(),
-        ];
+        let wanted =
+            [agreement_ms, retry_ms, copy_ms, mend_ms, self.claims.due_ms(), self.post.due_ms()];
         let Some(wanted_ms) = wanted.into_iter().flatten().min() else {
             return;
         };
@@ -412,8 +392,7 @@ impl Group {
         }
         self.used_ms = shell.now_ms();
         let followed = message.followed_term();
-        self.raft
-            .on_message(shell.now_ms(), from, message, &mut self.deeds);
+        self.raft.on_message(shell.now_ms(), from, message, &mut self.deeds);
         if followed == Some(self.raft.vote().term) && terms != 0 {
             self.take_voucher(shell, from, terms);
         }

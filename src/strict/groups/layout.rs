@@ -71,10 +71,7 @@ impl Layout {
         let is_over = |_: &Partition, saved: &mut Saved| {
             saved.members.voters.is_empty() && saved.lack == Some(Lack::Everything)
         };
-        Layout {
-            over: kept.extract_if(.., is_over).collect(),
-            ..Layout::default()
-        }
+        Layout { over: kept.extract_if(.., is_over).collect(), ..Layout::default() }
     }
 
     /// Begins again with these groups.
@@ -193,10 +190,7 @@ impl Groups {
     /// Compares groups with the layout, if something has changed, and has some of them follow it.
     pub(super) fn follow_layout(&mut self) {
         let now_ms = self.shell.now_ms();
-        let is_due = self
-            .layout
-            .again_ms
-            .is_some_and(|again_ms| again_ms <= now_ms);
+        let is_due = self.layout.again_ms.is_some_and(|again_ms| again_ms <= now_ms);
         if self.shell.founding == 0 || !self.shell.compare_members && !is_due {
             return;
         }
@@ -212,10 +206,7 @@ impl Groups {
                 Some((partition, self.wanted(partition, members, &hosts)?))
             })
             .collect();
-        let unfinished = self
-            .resting
-            .iter()
-            .filter(|(_, saved)| saved.lack.is_some());
+        let unfinished = self.resting.iter().filter(|(_, saved)| saved.lack.is_some());
         for partition in unfinished.map(|(it, _)| *it).collect::<Vec<_>>() {
             self.with(partition, |group, shell| {
                 group.go_on_copying(shell);
@@ -295,14 +286,10 @@ impl Groups {
         let voters = &self.groups.get(&partition)?.raft.members().voters;
         let next = *voters.iter().find(|voter| voter.node == first)?;
         let back_ms = self.layout.back.get(&first).copied();
-        let had_it = self
-            .layout
-            .returned
-            .get(&partition)
-            .is_some_and(|(node, at_ms)| {
-                let was_away = back_ms.is_some_and(|back_ms| back_ms > *at_ms);
-                *node == first && !was_away && self.shell.now_ms() < at_ms + GIVEN_AGAIN_MS
-            });
+        let had_it = self.layout.returned.get(&partition).is_some_and(|(node, at_ms)| {
+            let was_away = back_ms.is_some_and(|back_ms| back_ms > *at_ms);
+            *node == first && !was_away && self.shell.now_ms() < at_ms + GIVEN_AGAIN_MS
+        });
         (is_there && !had_it && self.is_same_life(&next)).then_some(next)
     }
 
@@ -437,10 +424,7 @@ impl Groups {
 /// Those who waited for a leader here ask elsewhere.
 fn send_away(shell: &mut Shell, group: &Group) {
     for served in &group.parked {
-        let reply = Reply::Elsewhere {
-            leader: None,
-            may_be_done: false,
-        };
+        let reply = Reply::Elsewhere { leader: None, may_be_done: false };
         shell.reply(served.asker, reply);
     }
 }

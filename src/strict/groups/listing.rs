@@ -30,17 +30,10 @@ impl Group {
         let limit = u32::try_from(written).unwrap_or(u32::MAX);
         let read = StrictRequest::List {
             group: self.id,
-            listing: Listing {
-                limit: listing.limit.saturating_add(limit),
-                ..listing.clone()
-            },
+            listing: Listing { limit: listing.limit.saturating_add(limit), ..listing.clone() },
         };
-        let job = Job::List {
-            reign: self.reign,
-            round: self.waits.next_round(),
-            served,
-            committed,
-        };
+        let job =
+            Job::List { reign: self.reign, round: self.waits.next_round(), served, committed };
         let number = shell.store(read, job);
         self.overlay.begin_read(number);
     }

@@ -81,10 +81,8 @@ impl Holding {
     }
 
     fn resting(saved: &Saved) -> Self {
-        let (index, term) = saved
-            .tail
-            .last()
-            .map_or(saved.applied, |entry| (entry.index, entry.term));
+        let (index, term) =
+            saved.tail.last().map_or(saved.applied, |entry| (entry.index, entry.term));
         let members = newest_members(saved);
         Holding {
             group: saved.group,
@@ -136,9 +134,7 @@ pub(super) fn holders(group: Partition, heard: &BTreeMap<Member, Vec<Holding>>) 
         place.ok().map(|place| (member, place))
     };
     let holders = heard.iter().filter_map(of_group);
-    holders
-        .map(|(member, place)| (member, &heard[member][place]))
-        .collect()
+    holders.map(|(member, place)| (member, &heard[member][place])).collect()
 }
 
 fn newest<'h>(holders: &[Holder<'h>]) -> Option<&'h Holding> {
@@ -153,11 +149,7 @@ fn possible_views<'h>(holders: &[Holder<'h>]) -> Vec<&'h Holding> {
         return Vec::new();
     };
     let is_same = |view: &Holding| view.voters == newest.voters && view.outgoing == newest.outgoing;
-    let knows = |member: &Member| {
-        holders
-            .iter()
-            .any(|(it, view)| *it == member && is_same(view))
-    };
+    let knows = |member: &Member| holders.iter().any(|(it, view)| *it == member && is_same(view));
     if newest.decides(knows) {
         return vec![newest];
     }
@@ -211,12 +203,7 @@ fn judge(
     let lacking = lacking.into_iter();
     let lacking = lacking.filter(|node| !has_copy(node) && !keeps_log(node));
     let (empty, away) = lacking.partition(is_heard);
-    Some(Poor {
-        partition,
-        is_usable,
-        away,
-        empty,
-    })
+    Some(Poor { partition, is_usable, away, empty })
 }
 
 impl Groups {

@@ -150,10 +150,8 @@ impl Mending {
 
 /// The item that a request is about; none if it is about several.
 fn only_item(served: &Served) -> Option<&ItemKey> {
-    let is_about_many = matches!(
-        served.request.ask,
-        Ask::List(_) | Ask::Follow(_) | Ask::History(..)
-    );
+    let is_about_many =
+        matches!(served.request.ask, Ask::List(_) | Ask::Follow(_) | Ask::History(..));
     (!is_about_many).then_some(&served.request.key)
 }
 
@@ -242,11 +240,7 @@ impl Group {
                 mending.step = Step::Ask(number, key.clone());
                 mending.due_ms = now_ms + PATIENCE_MS;
                 let applied = self.committed;
-                let ask = Talk::AskRow {
-                    number,
-                    key,
-                    applied,
-                };
+                let ask = Talk::AskRow { number, key, applied };
                 shell.talk(source, group, ask);
             }
             (Some(_), _, None) => mending.pause(shell, PATIENCE_MS),
@@ -273,9 +267,7 @@ impl Group {
         mending.looked_ms = shell.now_ms();
         mending.look = match reply {
             Ok(StrictReply::Damaged { keys, reached }) => {
-                let new = keys
-                    .into_iter()
-                    .filter(|key| !mending.mended.contains_key(key));
+                let new = keys.into_iter().filter(|key| !mending.mended.contains_key(key));
                 mending.rows.extend(new);
                 reached.map(Some)
             }
@@ -310,10 +302,7 @@ impl Group {
         let mut work = Work::new(self.id);
         work.commit.copied = Some(Box::new(copied));
         work.commit.may_wait = false;
-        shell.store(
-            StrictRequest::Commit(work.commit),
-            Job::Mended(self.id, step),
-        );
+        shell.store(StrictRequest::Commit(work.commit), Job::Mended(self.id, step));
     }
 
     /// The store has written the row anew, or could not.
@@ -351,15 +340,8 @@ impl Group {
             return shell.talk(from, self.id, Talk::Row { number, row });
         }
         let group = self.id;
-        let read = StrictRequest::Read {
-            group,
-            key: key.clone(),
-            name: None,
-        };
-        let to = Asker {
-            node: from,
-            question: number,
-        };
+        let read = StrictRequest::Read { group, key: key.clone(), name: None };
+        let to = Asker { node: from, question: number };
         shell.store(read, Job::Row { group, key, to });
     }
 
@@ -376,10 +358,7 @@ impl Group {
             return;
         };
         for served in mending.release(None) {
-            let reply = Reply::Elsewhere {
-                leader,
-                may_be_done: false,
-            };
+            let reply = Reply::Elsewhere { leader, may_be_done: false };
             shell.reply(served.asker, reply);
         }
     }
@@ -394,9 +373,7 @@ pub(super) fn on_row_read(
 ) {
     let row = match reply {
         Some(StrictReply::Item { item: None, .. }) => Row::Gone,
-        Some(StrictReply::Item {
-            item: Some(item), ..
-        }) => Row::Here(Box::new(item)),
+        Some(StrictReply::Item { item: Some(item), .. }) => Row::Here(Box::new(item)),
         _ => Row::Unknown,
     };
     let number = to.question;

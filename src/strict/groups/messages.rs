@@ -44,24 +44,13 @@ pub struct Message {
 pub(super) enum Talk {
     /// The leader's log does not reach back to what the receiver lacks. The leader has applied this
     /// entry. The receiver shall have the items, or the log alone.
-    Behind {
-        applied: (Index, Term),
-        keeps_log: bool,
-    },
+    Behind { applied: (Index, Term), keeps_log: bool },
     /// Asks for a page that is not older than this entry.
-    Ask {
-        number: u64,
-        from: Mark,
-        applied: Index,
-    },
+    Ask { number: u64, from: Mark, applied: Index },
     /// The answer, with the same number.
     Page { number: u64, page: Box<Page> },
     /// The sender cannot read this item, and asks for it as it is after this entry or a later one.
-    AskRow {
-        number: u64,
-        key: ItemKey,
-        applied: Index,
-    },
+    AskRow { number: u64, key: ItemKey, applied: Index },
     /// The answer, with the same number.
     Row { number: u64, row: Row },
 }
@@ -122,10 +111,7 @@ impl Message {
     pub fn is_well_formed(&self) -> bool {
         let is_valid = |ask: &Ask| in_range(&[ask.timeout_ms]) && ask.request.ask.is_well_formed();
         in_range(&[self.wall_us])
-            && self
-                .founding_talk
-                .iter()
-                .all(founding::Message::is_well_formed)
+            && self.founding_talk.iter().all(founding::Message::is_well_formed)
             && self.raft.iter().all(|(_, raft)| raft.is_well_formed())
             && self.talk.iter().all(|(_, talk)| talk.is_well_formed())
             && self.asks.iter().all(is_valid)

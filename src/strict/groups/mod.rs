@@ -114,20 +114,13 @@ use transacting::Transacting;
 #[derive(Debug)]
 pub enum Event {
     /// A client asks something of this node, and waits for this many milliseconds.
-    Client {
-        request: u64,
-        ask: Arc<Request>,
-        timeout_ms: u64,
-    },
+    Client { request: u64, ask: Arc<Request>, timeout_ms: u64 },
     /// A message of another node's groups.
     Peer { from: NodeId, message: Message },
     /// A message never left this node.
     Undelivered { to: NodeId, message: Message },
     /// A store effect is done.
-    Stored {
-        job: u64,
-        reply: Result<StrictReply, String>,
-    },
+    Stored { job: u64, reply: Result<StrictReply, String> },
     /// A data type has carried out an operation, or says why it did not.
     Ran { job: u64, made: Made },
     /// This node stopped answering, or its connection broke.
@@ -220,10 +213,7 @@ pub struct Groups {
 impl Groups {
     /// A node as it starts, with what its store kept. `dice` gives random numbers.
     pub fn new(me: NodeId, kept: Kept, now: Now, mut dice: Box<dyn FnMut() -> u64 + Send>) -> Self {
-        let me = Member {
-            node: me,
-            life: kept.life,
-        };
+        let me = Member { node: me, life: kept.life };
         let (founding, damage) = match Founding::new(me, kept.founding.as_ref()) {
             Ok(founding) => (founding, None),
             Err(error) => (Founding::unknown(me), Some(error)),
@@ -278,11 +268,7 @@ impl Groups {
         self.shell.time_us = self.clocks.now_us(now);
         std::mem::swap(&mut self.shell.effects, effects);
         match event {
-            Event::Client {
-                request,
-                ask,
-                timeout_ms,
-            } => self.on_client(request, ask, timeout_ms),
+            Event::Client { request, ask, timeout_ms } => self.on_client(request, ask, timeout_ms),
             Event::Peer { from, message } => self.on_peer(from, message),
             Event::Undelivered { to, message } => {
                 for ask in message.asks {
@@ -294,17 +280,8 @@ impl Groups {
             Event::Ran { job, made } => self.on_made(job, made),
             Event::Suspected { node } => self.on_suspected(node),
             Event::Back { node } => self.on_back(node),
-            Event::Wanted {
-                owners,
-                nodes,
-                cluster,
-                is_first,
-            } => {
-                let wish = Wish {
-                    owners,
-                    nodes,
-                    cluster,
-                };
+            Event::Wanted { owners, nodes, cluster, is_first } => {
+                let wish = Wish { owners, nodes, cluster };
                 self.on_wish(wish, is_first);
             }
             Event::Derive(all) => all.into_iter().for_each(|it| self.shell.wish(it)),
@@ -427,10 +404,7 @@ impl Groups {
 
     /// Another node has a request for this one.
     fn on_ask(&mut self, from: NodeId, ask: Ask) {
-        let asker = Asker {
-            node: from,
-            question: ask.question,
-        };
+        let asker = Asker { node: from, question: ask.question };
         if !ask.request.ask.is_read() && !self.shell.is_new(asker) {
             return;
         }
@@ -470,10 +444,7 @@ impl Groups {
         } else if self.with(partition, |group, shell| group.serve(shell, served)) {
             return;
         }
-        let reply = Reply::Elsewhere {
-            leader: None,
-            may_be_done: false,
-        };
+        let reply = Reply::Elsewhere { leader: None, may_be_done: false };
         self.shell.reply(asker, reply);
     }
 

@@ -42,12 +42,7 @@ pub(super) struct Matter {
 impl Matter {
     /// A request for which nothing was read, but perhaps for the item.
     pub fn alone(served: Served, stored: Option<Item>) -> Self {
-        Matter {
-            served,
-            stored,
-            answer: None,
-            read: 0,
-        }
+        Matter { served, stored, answer: None, read: 0 }
     }
 }
 
@@ -70,14 +65,7 @@ impl Group {
         };
         self.operating.insert(key, VecDeque::new());
         let (reign, on) = (self.reign, item.map(|item| item.version));
-        shell.run(
-            run,
-            Job::Run {
-                reign,
-                on,
-                matter: Box::new(matter),
-            },
-        );
+        shell.run(run, Job::Run { reign, on, matter: Box::new(matter) });
     }
 
     /// The data type is done. The next operation has its turn.

@@ -43,10 +43,7 @@ pub(super) struct Overlay {
 
 impl Overlay {
     pub fn new(offset: u64) -> Self {
-        Overlay {
-            offsets: vec![(0, offset)],
-            ..Overlay::default()
-        }
+        Overlay { offsets: vec![(0, offset)], ..Overlay::default() }
     }
 
     /// The version that an entry gives its item, or the last of its items.

@@ -64,10 +64,7 @@ impl Terms {
     /// `first` is random, so that no count of an earlier life of this process comes again.
     pub fn new(first: Count) -> Self {
         let count = (first >> 1) + 1;
-        Terms {
-            count,
-            before: count,
-        }
+        Terms { count, before: count }
     }
 
     /// A step of the node begins: what it says during one step leaves at its end.
@@ -148,10 +145,7 @@ pub(super) struct Polls {
 impl Polls {
     /// `last` is random, so that no answer to an earlier life of this process counts.
     pub fn new(last: u64) -> Self {
-        Polls {
-            nodes: BTreeMap::new(),
-            last: last >> 1,
-        }
+        Polls { nodes: BTreeMap::new(), last: last >> 1 }
     }
 
     pub fn add(&mut self, read: Read) {
@@ -233,10 +227,7 @@ impl Group {
         if read.reign != self.reign || !self.leads {
             let leader = self.raft.leader().map(|leader| leader.node);
             let may_be_done = false;
-            let reply = Reply::Elsewhere {
-                leader,
-                may_be_done,
-            };
+            let reply = Reply::Elsewhere { leader, may_be_done };
             return shell.reply(ready.asker, reply);
         }
         if count == voucher.count {
@@ -300,10 +291,7 @@ mod tests {
         polls.add(Read {
             group: Partition(0),
             reign: 0,
-            voucher: Voucher {
-                by: Member { node, life },
-                count: 1,
-            },
+            voucher: Voucher { by: Member { node, life }, count: 1 },
             ready: Ready {
                 asker: Asker { node, question },
                 response: Response::Item(None),

@@ -74,11 +74,8 @@ impl Group {
         if self.post.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
             return;
         }
-        self.post = Post {
-            earliest_ms: now_ms + EVERY_MS,
-            pass: Some(Pass::default()),
-            ..Post::default()
-        };
+        self.post =
+            Post { earliest_ms: now_ms + EVERY_MS, pass: Some(Pass::default()), ..Post::default() };
         self.read_letters(shell);
     }
 
@@ -155,7 +152,6 @@ impl Group {
             return self.read_letters(shell);
         }
         let has_failed = self.post.pass.as_ref().is_some_and(Pass::has_failed);
-        self.post
-            .end_pass(shell.now_ms(), has_failed || !is_removed);
+        self.post.end_pass(shell.now_ms(), has_failed || !is_removed);
     }
 }

@@ -89,10 +89,7 @@ impl Anew {
         Some(Anew {
             group,
             founder: *founder.or(promises.keys().next())?,
-            since: (
-                indexes.max().unwrap_or(0) + SKIPPED,
-                terms.max().unwrap_or(0) + 1,
-            ),
+            since: (indexes.max().unwrap_or(0) + SKIPPED, terms.max().unwrap_or(0) + 1),
             offset: 0,
         })
     }
@@ -124,9 +121,8 @@ impl Founded {
         let members: Vec<Member> = promises.keys().copied().collect();
         let place = |anew: &Anew| members.binary_search(&anew.founder).ok();
         let place = |anew: &Anew| place(anew).and_then(|place| u16::try_from(place).ok());
-        let mut groups: Vec<_> = (begun.iter())
-            .map(|anew| (anew.group, place(anew).into_iter().collect()))
-            .collect();
+        let mut groups: Vec<_> =
+            (begun.iter()).map(|anew| (anew.group, place(anew).into_iter().collect())).collect();
         groups.sort_unstable();
         begun.iter_mut().for_each(|anew| anew.offset = offset);
         let is_older = |anew: &&Anew| begun.iter().all(|other| other.group != anew.group);
@@ -173,17 +169,11 @@ impl Renewal {
         for entry in &saved.tail {
             state.apply(entry, saved.lack.as_ref());
         }
-        let members = Members {
-            voters: vec![me],
-            ..Members::default()
-        };
+        let members = Members { voters: vec![me], ..Members::default() };
         Saved {
             ended: state.ended,
             adopted: state.adopted,
-            vote: Vote {
-                term: saved.vote.term.max(anew.since.1),
-                given_to: None,
-            },
+            vote: Vote { term: saved.vote.term.max(anew.since.1), given_to: None },
             forgotten_us: state.forgotten_us,
             applied: anew.since,
             first: anew.since.0 + 1,

@@ -47,10 +47,7 @@ impl Remembered {
     pub fn since(forgotten_us: u64) -> Self {
         let youngest_us = forgotten_us.checked_add(OLDEST_US);
         let youngest_us = youngest_us.filter(|_| forgotten_us != 0);
-        Remembered {
-            parts: youngest_us.iter().map(|us| (us / PART_US, 0)).collect(),
-            bytes: 0,
-        }
+        Remembered { parts: youngest_us.iter().map(|us| (us / PART_US, 0)).collect(), bytes: 0 }
     }
 
     /// Before which time answers should go, if some have stayed longer than a write would let them.

@@ -67,11 +67,8 @@ impl Group {
         if let Some(error) = self.trouble() {
             return refuse(shell, &served, Refusal::Storage(error));
         }
-        let read = StrictRequest::Read {
-            group: self.id,
-            key: request.key.clone(),
-            name: Some(name),
-        };
+        let read =
+            StrictRequest::Read { group: self.id, key: request.key.clone(), name: Some(name) };
         let reign = self.reign;
         let number = shell.store(read, Job::Judge { reign, served });
         self.overlay.begin_read(number);
@@ -83,10 +80,7 @@ impl Group {
         match leader {
             Some(node) if node == shell.me.node => {}
             Some(node) if !shell.down.contains(&node) => {
-                let reply = Reply::Elsewhere {
-                    leader,
-                    may_be_done: false,
-                };
+                let reply = Reply::Elsewhere { leader, may_be_done: false };
                 return shell.reply(served.asker, reply);
             }
             // One request is enough to have a leader elected.
@@ -104,10 +98,7 @@ impl Group {
 
     /// Takes back a request that waits for a leader. None if it is in hand.
     pub fn unpark(&mut self, asker: Asker) -> Option<Served> {
-        let place = self
-            .parked
-            .iter()
-            .position(|served| served.asker == asker)?;
+        let place = self.parked.iter().position(|served| served.asker == asker)?;
         Some(self.parked.swap_remove(place))
     }
 
@@ -144,10 +135,7 @@ impl Group {
     /// Refuses the requests that waited for a leader in vain.
     pub fn give_up(&mut self, shell: &mut Shell) {
         let now_ms = shell.now_ms();
-        for served in self
-            .parked
-            .extract_if(.., |served| served.deadline_ms <= now_ms)
-        {
+        for served in self.parked.extract_if(.., |served| served.deadline_ms <= now_ms) {
             self.vain_ms = Some(now_ms);
             shell.reply(served.asker, Reply::NoLeader);
         }
@@ -159,16 +147,9 @@ impl Group {
         if let Some((_, item)) = self.overlay.item(&served.request.key, self.committed) {
             return self.show(shell, served, round, item);
         }
-        let read = StrictRequest::Read {
-            group: self.id,
-            key: served.request.key.clone(),
-            name: None,
-        };
-        let job = Job::Get {
-            reign: self.reign,
-            round,
-            served,
-        };
+        let read =
+            StrictRequest::Read { group: self.id, key: served.request.key.clone(), name: None };
+        let job = Job::Get { reign: self.reign, round, served };
         let number = shell.store(read, job);
         self.overlay.begin_read(number);
     }
@@ -203,10 +184,7 @@ impl Group {
         round: Option<Round>,
         (item, at): (Option<Item>, Version),
     ) {
-        let item = item.map(|item| Item {
-            state: None,
-            ..item
-        });
+        let item = item.map(|item| Item { state: None, ..item });
         let ready = Ready {
             asker: served.asker,
             response: match served.request.ask {
@@ -218,12 +196,9 @@ impl Group {
         match round.ok_or_else(|| self.vouched(shell)) {
             Ok(round) => self.show_after(shell, round, ready),
             Err(None) => self.show_after_next(shell, ready),
-            Err(Some(voucher)) => shell.polls.add(Read {
-                group: self.id,
-                reign: self.reign,
-                voucher,
-                ready,
-            }),
+            Err(Some(voucher)) => {
+                shell.polls.add(Read { group: self.id, reign: self.reign, voucher, ready })
+            }
         }
     }
 
@@ -273,12 +248,7 @@ impl Group {
             Err(error) => refuse(shell, &served, Refusal::Storage(error)),
             Ok(reply) => {
                 let (stored, answer) = reply.into_item();
-                let matter = Matter {
-                    served,
-                    stored,
-                    answer,
-                    read: job,
-                };
+                let matter = Matter { served, stored, answer, read: job };
                 self.decide(shell, matter, None);
                 return self.carry_out(shell);
             }
@@ -399,11 +369,7 @@ impl Group {
             Response::Refused(Refusal::OutcomeForgotten) => self.proposed,
             _ => looked_at,
         };
-        let ready = Ready {
-            asker,
-            response,
-            is_logged: false,
-        };
+        let ready = Ready { asker, response, is_logged: false };
         let mut given = Vec::new();
         self.waits.add(index, round, ready, &mut given);
         give(shell, given);
@@ -429,17 +395,10 @@ impl Group {
         let Some(index) = self.propose(shell, write, rows) else {
             return false;
         };
-        let ready = Ready {
-            asker,
-            response: Response::Written { verdict, present },
-            is_logged: true,
-        };
+        let ready =
+            Ready { asker, response: Response::Written { verdict, present }, is_logged: true };
         let mut given = Vec::new();
-        let needed = if broken(Variant::AnsweredUncommitted) {
-            0
-        } else {
-            index
-        };
+        let needed = if broken(Variant::AnsweredUncommitted) { 0 } else { index };
         self.waits.add(needed, 0, ready, &mut given);
         give(shell, given);
         self.forget_old(shell);

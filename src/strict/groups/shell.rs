@@ -449,10 +449,7 @@ impl Shell {
 
     /// Messages of this node to itself, which go no way.
     pub fn own_post(&mut self) -> Option<Message> {
-        let place = self
-            .post
-            .iter()
-            .position(|(node, _)| *node == self.me.node)?;
+        let place = self.post.iter().position(|(node, _)| *node == self.me.node)?;
         Some(self.post.swap_remove(place).1)
     }
 
@@ -460,8 +457,7 @@ impl Shell {
     pub fn begin_polls(&mut self) {
         let mut polls = Vec::new();
         let now_ms = self.now_ms();
-        self.polls
-            .begin(now_ms, |node, number| polls.push((node, number)));
+        self.polls.begin(now_ms, |node, number| polls.push((node, number)));
         for (node, number) in polls {
             self.letter(node).polls.asked = number;
         }

@@ -88,11 +88,7 @@ impl Groups {
             | Job::Follow { .. }
             | Job::Judge { .. }
             | Job::Stale(_) => self.on_read(number, job, reply),
-            Job::Part {
-                group,
-                transaction,
-                place,
-            } => {
+            Job::Part { group, transaction, place } => {
                 self.with(group, |group, shell| {
                     group.on_part(shell, (transaction, place), reply);
                 });
@@ -126,12 +122,7 @@ impl Groups {
                 self.with(partition, |group, shell| group.on_mended(shell, step));
             }
             Job::Join(partition) => self.on_joined(partition, reply.is_ok()),
-            Job::Drop {
-                group,
-                reign,
-                table,
-                served,
-            } => {
+            Job::Drop { group, reign, table, served } => {
                 self.with(group, |group, shell| {
                     group.on_rest(shell, number, (reign, table, served), reply);
                 });
@@ -195,10 +186,7 @@ impl Groups {
         self.on_damage(partition, Some(key));
         let group = self.groups.get(&partition);
         let reply = match group.is_some_and(|group| group.awaits(&self.shell, Some(key))) {
-            true => Reply::Elsewhere {
-                leader: None,
-                may_be_done: false,
-            },
+            true => Reply::Elsewhere { leader: None, may_be_done: false },
             false => Reply::Told(Response::Refused(Refusal::Storage(why))),
         };
         self.shell.reply(served.asker, reply);
@@ -214,21 +202,12 @@ impl Groups {
     /// The store read something for a client.
     fn on_read(&mut self, number: u64, job: Job, reply: Result<StrictReply, String>) {
         match job {
-            Job::Get {
-                reign,
-                round,
-                served,
-            } => {
+            Job::Get { reign, round, served } => {
                 self.with(served.request.partition, |group, shell| {
                     group.on_got(shell, number, (reign, round, served), reply);
                 });
             }
-            Job::List {
-                reign,
-                round,
-                served,
-                committed,
-            } => {
+            Job::List { reign, round, served, committed } => {
                 self.with(served.request.partition, |group, shell| {
                     let asked = (reign, round, served, committed);
                     group.on_listed(shell, number, asked, reply);
@@ -266,9 +245,7 @@ fn on_page_read(
         Ok(StrictReply::Page(page)) => shell.talk(to, group, Talk::Page { number, page }),
         Ok(_) => {}
         // The other member asks elsewhere after a while.
-        Err(error) => shell.fault(format!(
-            "node {to} cannot copy partition {} from this node: {error}",
-            group.0
-        )),
+        Err(error) => shell
+            .fault(format!("node {to} cannot copy partition {} from this node: {error}", group.0)),
     }
 }

@@ -69,16 +69,8 @@ impl Group {
         let number = shell.last_job() + 1;
         let mut reads = Vec::with_capacity(items.len());
         for (place, (key, name)) in items.into_iter().enumerate() {
-            let read = StrictRequest::Read {
-                group: self.id,
-                key,
-                name: Some(name),
-            };
-            let job = Job::Part {
-                group: self.id,
-                transaction: number,
-                place,
-            };
+            let read = StrictRequest::Read { group: self.id, key, name: Some(name) };
+            let job = Job::Part { group: self.id, transaction: number, place };
             let job = shell.store(read, job);
             self.overlay.begin_read(job);
             reads.push(job);
@@ -117,9 +109,7 @@ impl Group {
         };
         let reads = gathering.reads.clone();
         self.decide_all(shell, gathering);
-        reads
-            .into_iter()
-            .for_each(|read| self.overlay.end_read(read));
+        reads.into_iter().for_each(|read| self.overlay.end_read(read));
         self.carry_out(shell);
     }
 
@@ -146,19 +136,11 @@ impl Group {
             true => self.seen_together(shell, transaction, &gathering.stored),
             false => self.judged_together(shell, &served.request, transaction, &gathering.stored),
         };
-        let Judged {
-            writes,
-            answers,
-            is_refused,
-            looked_at,
-        } = match judged {
+        let Judged { writes, answers, is_refused, looked_at } = match judged {
             Ok(judged) => judged,
             Err(refusal) => return refuse(shell, &served, refusal),
         };
-        let response = Response::Transacted {
-            is_done: !is_refused,
-            answers,
-        };
+        let response = Response::Transacted { is_done: !is_refused, answers };
         if is_refused || is_picture {
             return self.tell(shell, served.asker, looked_at, response);
         }
@@ -166,11 +148,7 @@ impl Group {
         let Some(index) = self.propose_all(shell, command, &writes) else {
             return self.park(shell, served);
         };
-        let ready = Ready {
-            asker: served.asker,
-            response,
-            is_logged: true,
-        };
+        let ready = Ready { asker: served.asker, response, is_logged: true };
         let mut given = Vec::new();
         self.waits.add(index, 0, ready, &mut given);
         give(shell, given);
@@ -191,10 +169,7 @@ impl Group {
             if item.as_ref().is_some_and(is_claimed) || self.is_over(shell, item.as_ref()) {
                 return Err(Refusal::Busy);
             }
-            let item = item.map(|item| Item {
-                state: None,
-                ..item
-            });
+            let item = item.map(|item| Item { state: None, ..item });
             Ok(Some(Response::Item(item)))
         });
         Ok(Judged {
@@ -291,11 +266,7 @@ fn alone(whole: &Request, part: &Part, name: Name) -> Request {
         partition: part.partition,
         key: part.key.clone(),
         ask: part.ask.clone(),
-        attempt: Attempt {
-            name,
-            is_first: true,
-            ..whole.attempt
-        },
+        attempt: Attempt { name, is_first: true, ..whole.attempt },
     }
 }
 

@@ -43,11 +43,7 @@ impl Transacting {
 
 impl Shell {
     fn means(&mut self) -> Means<'_> {
-        Means {
-            now_ms: self.now.monotonic_ms,
-            time_us: self.time_us,
-            dice: &mut *self.dice,
-        }
+        Means { now_ms: self.now.monotonic_ms, time_us: self.time_us, dice: &mut *self.dice }
     }
 }
 
@@ -62,11 +58,8 @@ impl Groups {
         let attempt = &request.attempt;
         let coordinator =
             Coordinator::begin(*transaction, attempt, timeout_ms, &mut means, &mut deeds);
-        let number = self.transacting.insert(Running {
-            coordinator,
-            client: Some(client),
-            finishes: None,
-        });
+        let number =
+            self.transacting.insert(Running { coordinator, client: Some(client), finishes: None });
         self.act(number, deeds);
     }
 
@@ -77,11 +70,8 @@ impl Groups {
         }
         let mut deeds = Vec::new();
         let coordinator = Coordinator::finish(of, decision, &mut self.shell.means(), &mut deeds);
-        let number = self.transacting.insert(Running {
-            coordinator,
-            client: None,
-            finishes: Some(of.name),
-        });
+        let number =
+            self.transacting.insert(Running { coordinator, client: None, finishes: Some(of.name) });
         self.act(number, deeds);
     }
 
@@ -102,11 +92,9 @@ impl Groups {
                     let respond = client.map(|request| Effect::Respond { request, response });
                     self.shell.effects.extend(respond);
                 }
-                Deed::Ask {
-                    question,
-                    request,
-                    timeout_ms,
-                } => self.begin(Origin::Coordinator(number, question), request, timeout_ms),
+                Deed::Ask { question, request, timeout_ms } => {
+                    self.begin(Origin::Coordinator(number, question), request, timeout_ms)
+                }
             }
         }
     }

@@ -7,19 +7,11 @@ fn bytes(value: &str) -> Bytes {
 }
 
 fn operation(begun: u64, ended: u64, ask: Asked, told: Told) -> Operation {
-    Operation {
-        client: "someone".into(),
-        begun,
-        ask,
-        answer: Some((ended, told)),
-    }
+    Operation { client: "someone".into(), begun, ask, answer: Some((ended, told)) }
 }
 
 fn put_if(condition: Condition, value: &str) -> Asked {
-    Asked::Put {
-        value: bytes(value),
-        condition,
-    }
+    Asked::Put { value: bytes(value), condition }
 }
 
 fn put(begun: u64, ended: u64, value: &str, version: u64) -> Operation {
@@ -27,21 +19,15 @@ fn put(begun: u64, ended: u64, value: &str, version: u64) -> Operation {
 }
 
 fn done(version: u64) -> Told {
-    Told::Verdict(Verdict::Done {
-        version: Version(version),
-    })
+    Told::Verdict(Verdict::Done { version: Version(version) })
 }
 
 fn unmet(version: Option<u64>) -> Told {
-    Told::Verdict(Verdict::Unmet {
-        version: version.map(Version),
-    })
+    Told::Verdict(Verdict::Unmet { version: version.map(Version) })
 }
 
 fn delete(begun: u64, ended: u64, version: u64) -> Operation {
-    let ask = Asked::Delete {
-        condition: Condition::None,
-    };
+    let ask = Asked::Delete { condition: Condition::None };
     operation(begun, ended, ask, done(version))
 }
 
@@ -51,12 +37,7 @@ fn get(begun: u64, ended: u64, seen: Option<(&str, u64)>) -> Operation {
 }
 
 fn lost(begun: u64, ask: Asked) -> Operation {
-    Operation {
-        client: "someone".into(),
-        begun,
-        ask,
-        answer: None,
-    }
+    Operation { client: "someone".into(), begun, ask, answer: None }
 }
 
 #[track_caller]
@@ -89,18 +70,10 @@ fn what_overlaps_may_be_in_either_order() {
 #[test]
 fn reads_are_neither_old_nor_from_the_future() {
     impossible(&[put(1, 2, "a", 1), get(3, 4, None)], 2);
-    let old = [
-        put(1, 2, "a", 1),
-        put(3, 4, "b", 2),
-        get(5, 6, Some(("a", 1))),
-    ];
+    let old = [put(1, 2, "a", 1), put(3, 4, "b", 2), get(5, 6, Some(("a", 1)))];
     impossible(&old, 3);
     impossible(&[get(1, 2, Some(("a", 1))), put(3, 4, "a", 1)], 1);
-    let back = [
-        put(1, 9, "a", 1),
-        get(2, 3, Some(("a", 1))),
-        get(4, 5, None),
-    ];
+    let back = [put(1, 9, "a", 1), get(2, 3, Some(("a", 1))), get(4, 5, None)];
     impossible(&back, 3);
     // A stale read may show what was there before, but not what never was.
     possible(&[put(1, 2, "a", 1), get(0, 4, None)]);
@@ -146,13 +119,8 @@ fn what_got_no_answer_may_have_happened() {
     impossible(&[delete_something], 1);
     possible(&[put(1, 2, "b", 1), lost_delete(3), get(4, 5, None)]);
     // It happens once at most, and not before it was asked.
-    let twice = [
-        put(0, 1, "b", 1),
-        lost_delete(2),
-        get(3, 4, None),
-        put(5, 6, "c", 2),
-        get(7, 8, None),
-    ];
+    let twice =
+        [put(0, 1, "b", 1), lost_delete(2), get(3, 4, None), put(5, 6, "c", 2), get(7, 8, None)];
     assert!(check(&twice).is_err());
     assert!(check(&[put(1, 2, "b", 1), get(3, 4, None), lost_delete(5)]).is_err());
 }

@@ -85,10 +85,7 @@ impl Raft {
     /// Another member is in a later term.
     pub(super) fn enter(&mut self, term: Term, deeds: &mut Vec<Deed>) {
         let led = matches!(self.role, Role::Leader(_));
-        self.vote = Vote {
-            term,
-            given_to: None,
-        };
+        self.vote = Vote { term, given_to: None };
         self.is_vote_new = true;
         self.become_role(Role::Follower(Following::default()), deeds);
         if led {
@@ -123,11 +120,7 @@ impl Raft {
         self.wait_for_leader();
         let message = Message {
             term: self.vote.term + 1,
-            body: Body::Ask {
-                last: self.log.last(),
-                trial: true,
-                urged: false,
-            },
+            body: Body::Ask { last: self.log.last(), trial: true, urged: false },
         };
         for to in self.other_voters() {
             let message = message.clone();
@@ -140,20 +133,13 @@ impl Raft {
         if !self.may_stand() {
             return;
         }
-        self.vote = Vote {
-            term: self.vote.term + 1,
-            given_to: Some(self.me),
-        };
+        self.vote = Vote { term: self.vote.term + 1, given_to: Some(self.me) };
         self.is_vote_new = true;
         let granted = Vec::new();
         self.become_role(Role::Candidate { granted }, deeds);
         self.wait_for_leader();
         for to in self.other_voters() {
-            let ask = Body::Ask {
-                last: self.log.last(),
-                trial: false,
-                urged,
-            };
+            let ask = Body::Ask { last: self.log.last(), trial: false, urged };
             self.send_saved(to, ask, deeds);
         }
     }
@@ -228,10 +214,7 @@ impl Raft {
         }
         if trial {
             if has_all {
-                let body = Body::Answer {
-                    trial,
-                    granted: true,
-                };
+                let body = Body::Answer { trial, granted: true };
                 let message = Message { term, body };
                 deeds.push(Deed::Send { to: from, message });
             }

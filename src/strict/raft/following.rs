@@ -34,23 +34,12 @@ impl Following {
 impl Raft {
     /// The leader of this term sends entries, or shows that it is there.
     pub(super) fn on_append(&mut self, from: Member, body: Body, deeds: &mut Vec<Deed>) {
-        let Body::Append {
-            before,
-            entries,
-            committed,
-            common,
-            round,
-            rest,
-        } = body
-        else {
+        let Body::Append { before, entries, committed, common, round, rest } = body else {
             return;
         };
         if self.leader() != Some(from) {
             let leader = Some(from);
-            let following = Following {
-                leader,
-                ..Following::default()
-            };
+            let following = Following { leader, ..Following::default() };
             self.become_role(Role::Follower(following), deeds);
         }
         self.is_wanted = false;

@@ -65,10 +65,7 @@ impl Leading {
     /// Whether all members with items that are wished for have the log up to this entry, where the log
     /// of one begins that keeps it alone: any of them has everything together with that one.
     pub fn is_covered(&self, wish: &Members, floor: Index) -> bool {
-        let have_items = wish
-            .voters
-            .iter()
-            .filter(|voter| !wish.logs.contains(voter));
+        let have_items = wish.voters.iter().filter(|voter| !wish.logs.contains(voter));
         let mut others = have_items.filter_map(|voter| self.find(*voter));
         others.all(|other| other.matched >= floor)
     }
@@ -131,10 +128,7 @@ impl Heading {
             rest: self.rest,
         };
         let term = self.term;
-        deeds.push(Deed::Send {
-            to: other.member,
-            message: Message { term, body },
-        });
+        deeds.push(Deed::Send { to: other.member, message: Message { term, body } });
     }
 
     /// Sends what a member lacks, as far as it has room and memory has the entries. Returns the
@@ -186,11 +180,7 @@ impl Raft {
     pub(super) fn append(&mut self, command: Command) -> Index {
         let index = self.log.last().0 + 1;
         let changes_members = matches!(command, Command::Members(_));
-        self.log.push(Arc::new(Entry {
-            term: self.vote.term,
-            index,
-            command,
-        }));
+        self.log.push(Arc::new(Entry { term: self.vote.term, index, command }));
         if changes_members {
             self.find_others();
         }
@@ -286,9 +276,8 @@ impl Raft {
             let is_lost = other.lost.is_some_and(|(next, since_ms)| {
                 next == other.next && now_ms < since_ms + BEHIND_MS
             });
-            let is_reading = leading
-                .fetching
-                .is_some_and(|(_, since_ms)| now_ms < since_ms + ELECTION_MS);
+            let is_reading =
+                leading.fetching.is_some_and(|(_, since_ms)| now_ms < since_ms + ELECTION_MS);
             if let Some(from) = lacking.filter(|_| !is_lost && !is_reading) {
                 leading.fetching = Some((from, now_ms));
                 deeds.push(Deed::Fetch { from });
@@ -323,10 +312,7 @@ impl Raft {
                 return;
             }
             leading.confirmed = told;
-            deeds.push(Deed::Confirmed {
-                round: told,
-                index: self.log.committed(),
-            });
+            deeds.push(Deed::Confirmed { round: told, index: self.log.committed() });
         }
     }
 
@@ -350,11 +336,7 @@ impl Raft {
         Some(Heading {
             term: self.vote.term,
             committed: self.log.committed(),
-            common: if broken(Variant::LogTrimmedEarly) {
-                self.log.committed()
-            } else {
-                common
-            },
+            common: if broken(Variant::LogTrimmedEarly) { self.log.committed() } else { common },
             round: leading.told,
             rest: leading.rests,
         })

@@ -65,11 +65,7 @@ impl Log {
             saved: applied,
             unwritten: applied + 1,
             writes: VecDeque::new(),
-            floor: if saved.first <= 1 {
-                0
-            } else {
-                saved.first.min(applied)
-            },
+            floor: if saved.first <= 1 { 0 } else { saved.first.min(applied) },
             steps: VecDeque::new(),
             grown_bytes: 0,
             members: vec![(applied, saved.members.clone())],
@@ -84,9 +80,7 @@ impl Log {
 
     /// Index and term of the last entry.
     pub fn last(&self) -> (Index, Term) {
-        self.entries
-            .back()
-            .map_or(self.before, |entry| (entry.index, entry.term))
+        self.entries.back().map_or(self.before, |entry| (entry.index, entry.term))
     }
 
     /// The term of an entry, if it is in memory or just before.
@@ -128,10 +122,7 @@ impl Log {
     pub fn dispensable(&self) -> Index {
         // What is not committed yet says nothing of what others lack.
         let is_long = self.steps.len() >= KEPT_STEPS
-            && self
-                .steps
-                .back()
-                .is_some_and(|last| *last <= self.committed);
+            && self.steps.back().is_some_and(|last| *last <= self.committed);
         let first = self.steps.front().copied();
         first.filter(|_| is_long).unwrap_or_default()
     }

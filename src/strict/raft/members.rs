@@ -71,11 +71,7 @@ impl Raft {
                 let keeps_log = wish.logs.contains(member);
                 match leading.find(*member) {
                     Some(other) => {
-                        let has = if keeps_log {
-                            other.matched
-                        } else {
-                            other.filled
-                        };
+                        let has = if keeps_log { other.matched } else { other.filled };
                         has >= leading.mark.max(*index)
                             && self.now_ms < other.heard_ms + ELECTION_MS
                             && (!keeps_log || leading.is_covered(wish, other.floor))
@@ -129,10 +125,8 @@ impl Raft {
             return;
         }
         let members = self.log.members().1.clone();
-        let mut gone: Vec<Member> = replaced
-            .all()
-            .filter(|member| members.all().all(|other| other != *member))
-            .collect();
+        let mut gone: Vec<Member> =
+            replaced.all().filter(|member| members.all().all(|other| other != *member)).collect();
         gone.sort_unstable();
         gone.dedup();
         let by = self.reached();
@@ -184,11 +178,8 @@ impl Raft {
         }
         self.stay_awake();
         if let Role::Leader(leading) = &mut self.role {
-            leading.successor = Some(Successor {
-                member: next,
-                until_ms: now_ms + ELECTION_MS,
-                is_urged: false,
-            });
+            leading.successor =
+                Some(Successor { member: next, until_ms: now_ms + ELECTION_MS, is_urged: false });
         }
         self.settle(deeds);
     }
@@ -261,16 +252,12 @@ fn next_step(
     if members.are(wish) || !can_decide {
         return None;
     }
-    let outgoing_logs = members
-        .logs
-        .iter()
-        .filter(|log| !lacks_items(log) || !wish.voters.contains(log));
+    let outgoing_logs =
+        members.logs.iter().filter(|log| !lacks_items(log) || !wish.voters.contains(log));
     Some(Members {
         voters: wish.voters.clone(),
         outgoing: members.voters.clone(),
         learners: wish.learners.clone(),
-        logs: sorted(wish.logs.iter().chain(outgoing_logs))
-            .into_iter()
-            .collect(),
+        logs: sorted(wish.logs.iter().chain(outgoing_logs)).into_iter().collect(),
     })
 }

@@ -61,32 +61,18 @@ impl Message {
     pub(crate) fn is_well_formed(&self) -> bool {
         in_range(&[self.term])
             && match &self.body {
-                Body::Append {
-                    before,
-                    entries,
-                    committed,
-                    common,
-                    ..
-                } => {
+                Body::Append { before, entries, committed, common, .. } => {
                     let follows = |(entry, index): (&Arc<Entry>, Index)| {
                         entry.index == index && entry.is_well_formed()
                     };
                     in_range(&[before.0, before.1, *committed, *common])
                         && entries.iter().zip(before.0 + 1..).all(follows)
                 }
-                Body::Appended {
-                    matched,
-                    refused,
-                    floor,
-                    ..
-                } => in_range(&[*matched, refused.unwrap_or(0), *floor]),
-                Body::Ask {
-                    last: (index, term),
-                    ..
+                Body::Appended { matched, refused, floor, .. } => {
+                    in_range(&[*matched, refused.unwrap_or(0), *floor])
                 }
-                | Body::Dismissed {
-                    by: (index, term), ..
-                } => in_range(&[*index, *term]),
+                Body::Ask { last: (index, term), .. }
+                | Body::Dismissed { by: (index, term), .. } => in_range(&[*index, *term]),
                 Body::Answer { .. } | Body::Stand | Body::Knock => true,
             }
     }
@@ -112,11 +98,7 @@ impl Message {
 pub enum Deed {
     /// Write this to disk in one commit, and call [`Raft::on_saved`] with the number afterwards.
     /// Numbers rise. Several may be under way at once; they are written in their order.
-    Save {
-        number: u64,
-        vote: Option<Vote>,
-        append: Vec<Arc<Entry>>,
-    },
+    Save { number: u64, vote: Option<Vote>, append: Vec<Arc<Entry>> },
     /// Hand this to the network, which may lose, repeat or reorder it.
     Send { to: Member, message: Message },
     /// These entries are committed. Their outcome counts from now on.
@@ -315,13 +297,7 @@ impl Raft {
             self.on_ask(from, term, last, (trial, urged), deeds);
             return self.settle(deeds);
         }
-        let is_trial = matches!(
-            body,
-            Body::Answer {
-                trial: true,
-                granted: true
-            }
-        );
+        let is_trial = matches!(body, Body::Answer { trial: true, granted: true });
         if term > self.vote.term && !is_trial {
             self.enter(term, deeds);
         }
@@ -336,13 +312,9 @@ impl Raft {
         }
         match body {
             Body::Append { .. } => self.on_append(from, body, deeds),
-            Body::Appended {
-                matched,
-                refused,
-                round,
-                whole,
-                floor,
-            } => self.on_appended(from, (matched, refused), round, (whole, floor)),
+            Body::Appended { matched, refused, round, whole, floor } => {
+                self.on_appended(from, (matched, refused), round, (whole, floor))
+            }
             Body::Answer { trial, granted } => self.on_answer(from, trial, granted),
             Body::Stand => self.stand(true, deeds),
             Body::Knock => self.on_knock(from, deeds),
@@ -593,11 +565,7 @@ impl Raft {
     fn send_saved(&mut self, to: Member, body: Body, deeds: &mut Vec<Deed>) {
         let term = self.vote.term;
         let message = Message { term, body };
-        let after = if self.is_vote_new {
-            self.writes.asked + 1
-        } else {
-            self.writes.vote
-        };
+        let after = if self.is_vote_new { self.writes.asked + 1 } else { self.writes.vote };
         self.writes.held.push((after, to, message));
         self.release(deeds);
     }

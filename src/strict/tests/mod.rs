@@ -42,11 +42,7 @@ pub(crate) use seeded_tests;
 pub fn assert_found(variant: Variant, mut seeds: Range<u64>, run: impl Fn(u64) -> Option<String>) {
     let found = seeds.find_map(|seed| Some((seed, sabotage::with(variant, || run(seed))?)));
     let (seed, failure) = found.unwrap_or_else(|| panic!("{variant:?} was not found"));
-    assert_eq!(
-        run(seed),
-        None,
-        "seed {seed} also fails without {variant:?}"
-    );
+    assert_eq!(run(seed), None, "seed {seed} also fails without {variant:?}");
     println!("{variant:?} found by seed {seed}: {failure}");
 }
 

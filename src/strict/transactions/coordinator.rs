@@ -40,11 +40,7 @@ pub struct Means<'m> {
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Deed {
     /// Ask the leader of an item, and bring back the answer with this question.
-    Ask {
-        question: Question,
-        request: Arc<Request>,
-        timeout_ms: u64,
-    },
+    Ask { question: Question, request: Arc<Request>, timeout_ms: u64 },
     /// Tell the client.
     Answer(Response),
 }
@@ -197,10 +193,7 @@ impl Coordinator {
             ask: Ask::Transact(Box::new(Transaction { parts })),
             attempt: self.attempt(self.of.name),
         };
-        let question = Question {
-            round: self.round,
-            about: About::Together,
-        };
+        let question = Question { round: self.round, about: About::Together };
         deeds.push(Deed::Ask {
             question,
             request: Arc::new(request),
@@ -346,12 +339,7 @@ impl Coordinator {
     }
 
     fn attempt(&self, name: Name) -> Attempt {
-        Attempt {
-            name,
-            digest: self.of.digest,
-            sent_us: self.of.begun_us,
-            is_first: true,
-        }
+        Attempt { name, digest: self.of.digest, sent_us: self.of.begun_us, is_first: true }
     }
 
     fn ask(
@@ -362,21 +350,10 @@ impl Coordinator {
         timeout_ms: u64,
         deeds: &mut Vec<Deed>,
     ) {
-        let request = Request {
-            partition,
-            key,
-            ask: Ask::Step(Box::new(step)),
-            attempt: self.attempt(name),
-        };
-        let question = Question {
-            round: self.round,
-            about,
-        };
-        deeds.push(Deed::Ask {
-            question,
-            request: Arc::new(request),
-            timeout_ms,
-        });
+        let request =
+            Request { partition, key, ask: Ask::Step(Box::new(step)), attempt: self.attempt(name) };
+        let question = Question { round: self.round, about };
+        deeds.push(Deed::Ask { question, request: Arc::new(request), timeout_ms });
     }
 
     fn ask_home(&self, about: About, who: Who, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
@@ -406,17 +383,12 @@ impl Coordinator {
             Ok(Taken::Again) => self.look(means, deeds),
             Ok(Taken::Whole(items)) => {
                 let answers = items.into_iter().map(|item| Some(Response::Item(item)));
-                let response = Response::Transacted {
-                    is_done: true,
-                    answers: answers.collect(),
-                };
+                let response = Response::Transacted { is_done: true, answers: answers.collect() };
                 self.end_with(response, deeds);
             }
             Ok(Taken::InVain) => {
                 for part in &mut self.parts {
-                    part.ask = Ask::Check {
-                        condition: Condition::None,
-                    };
+                    part.ask = Ask::Check { condition: Condition::None };
                 }
                 self.claim(means, deeds);
             }

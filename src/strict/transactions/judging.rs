@@ -28,10 +28,9 @@ pub fn judge(request: &Request, step: &Step, present: &Present<'_>) -> Outcome {
         Step::Ask { of, who } => ask(request, of, *who, present),
         Step::Decide { decision, .. } => decide(request, decision, present),
         Step::Release { .. } => release(request, present),
-        Step::Look => Outcome::Told(Response::Seen {
-            item: present.item.cloned(),
-            at: present.next,
-        }),
+        Step::Look => {
+            Outcome::Told(Response::Seen { item: present.item.cloned(), at: present.next })
+        }
     }
 }
 
@@ -56,20 +55,11 @@ fn claim(
         partition: request.partition,
         key: request.key.clone(),
         ask: ask.clone(),
-        attempt: Attempt {
-            is_first: true,
-            ..request.attempt
-        },
+        attempt: Attempt { is_first: true, ..request.attempt },
     };
-    let unanswered = Present {
-        answer: None,
-        ..present.clone()
-    };
+    let unanswered = Present { answer: None, ..present.clone() };
     let (answer, after, shown) = match judge::judge(&alone, &unanswered) {
-        Outcome::Log {
-            write,
-            present: shown,
-        } => {
+        Outcome::Log { write, present: shown } => {
             let after = match write.made(present.next) {
                 Some(Some(item)) => After::Item(item),
                 Some(None) => After::Gone,
@@ -77,20 +67,15 @@ fn claim(
             };
             (write.answer, after, shown)
         }
-        Outcome::Told(Response::Written {
-            verdict,
-            present: shown,
-        }) if !verdict.is_refusal() && !broken(Variant::CheckUnclaimed) => {
+        Outcome::Told(Response::Written { verdict, present: shown })
+            if !verdict.is_refusal() && !broken(Variant::CheckUnclaimed) =>
+        {
             let answer = judge::remember(&request.attempt, verdict, present.now_us);
             (answer, After::Same, shown)
         }
         other => return other,
     };
-    let claim = Claim {
-        of: *of,
-        before: present.item.cloned(),
-        after,
-    };
+    let claim = Claim { of: *of, before: present.item.cloned(), after };
     Outcome::Log {
         write: Write {
             key: request.key.clone(),
@@ -116,17 +101,13 @@ fn settle(request: &Request, of: &Try, committed: bool, present: &Present<'_>) -
 /// There is nothing to do.
 fn nothing() -> Outcome {
     Outcome::Told(Response::Written {
-        verdict: Verdict::Done {
-            version: Version(0),
-        },
+        verdict: Verdict::Done { version: Version(0) },
         present: None,
     })
 }
 
 fn log(request: &Request, change: Change, present: &Present<'_>) -> Outcome {
-    let verdict = Verdict::Done {
-        version: present.next,
-    };
+    let verdict = Verdict::Done { version: present.next };
     Outcome::Log {
         write: Write {
             key: request.key.clone(),
@@ -173,11 +154,7 @@ fn ask(request: &Request, of: &Try, who: Who, present: &Present<'_>) -> Outcome 
             decided(Some(Box::new(Decision::aborted(of))))
         }
         None if !present.is_silent => decided(None),
-        None => log(
-            request,
-            write(&Decision::aborted(of), present.now_us),
-            present,
-        ),
+        None => log(request, write(&Decision::aborted(of), present.now_us), present),
     }
 }
 

@@ -97,10 +97,7 @@ impl Try {
 
     /// The next try of the same.
     pub fn next(self) -> Self {
-        Try {
-            name: self.nth(NAMES),
-            ..self
-        }
+        Try { name: self.nth(NAMES), ..self }
     }
 
     /// The name of the claim on an item, by the item's place among all.
@@ -223,10 +220,6 @@ impl Decision {
 
     /// What readers have to know.
     pub fn short(&self) -> Self {
-        Decision {
-            told: None,
-            items: Vec::new(),
-            ..self.clone()
-        }
+        Decision { told: None, items: Vec::new(), ..self.clone() }
     }
 }

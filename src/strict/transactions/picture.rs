@@ -35,11 +35,7 @@ pub enum Taken {
 
 impl Picture {
     pub fn new(items: usize) -> Self {
-        Picture {
-            seen: vec![None; items],
-            before: None,
-            vain: 0,
-        }
+        Picture { seen: vec![None; items], before: None, vain: 0 }
     }
 
     /// Whether an answer for this item is awaited.
@@ -65,9 +61,7 @@ impl Picture {
         let marks: Vec<(Option<Version>, Version)> = marks.collect();
         let is_whole = self.before.as_ref() == Some(&marks);
         if is_whole || seen.len() == 1 || broken(Variant::PictureTakenOnce) {
-            return Ok(Taken::Whole(
-                seen.into_iter().map(|(item, _)| item).collect(),
-            ));
+            return Ok(Taken::Whole(seen.into_iter().map(|(item, _)| item).collect()));
         }
         self.vain += u32::from(self.before.is_some());
         self.before = Some(marks);

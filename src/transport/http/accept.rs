@@ -105,13 +105,7 @@ impl Guest {
             link.meet();
         }
         drop(links);
-        Guest {
-            shared,
-            node,
-            connection,
-            agreed: Stopwatch::start(),
-            _permit: permit,
-        }
+        Guest { shared, node, connection, agreed: Stopwatch::start(), _permit: permit }
     }
 }
 
@@ -119,10 +113,7 @@ impl Drop for Guest {
     fn drop(&mut self) {
         let mut introductions = lock(&self.shared.introductions);
         // A peer that has connected again has also introduced itself again.
-        if introductions
-            .get(&self.node)
-            .is_some_and(|(at, _)| *at == self.connection)
-        {
+        if introductions.get(&self.node).is_some_and(|(at, _)| *at == self.connection) {
             introductions.remove(&self.node);
         }
     }
@@ -204,11 +195,7 @@ impl Listener {
         loop {
             let read = self.io.read_buf(decoder.buffer()).await?;
             if read == 0 {
-                return if decoder.is_between_frames() {
-                    Ok(())
-                } else {
-                    Err(ReadError::CutOff)
-                };
+                return if decoder.is_between_frames() { Ok(()) } else { Err(ReadError::CutOff) };
             }
             self.arrived.fetch_add(read as u64, Ordering::Relaxed);
             if let (Some(ours), Some(theirs)) = (self.shared.cluster(), self.cluster)
@@ -252,10 +239,7 @@ impl Listener {
     /// wait for an answer until its time is over.
     fn answer_unread(&self, error: &FrameError) {
         warn!(node = %self.node, %error, "a peer's message is passed over");
-        let FrameError::NotAMessage {
-            kind, id: Some(id), ..
-        } = error
-        else {
+        let FrameError::NotAMessage { kind, id: Some(id), .. } = error else {
             return;
         };
         // A node of 0.1 does not know this answer, and sends no newer messages either.

@@ -75,9 +75,7 @@ async fn ask_there(identity: &Identity, address: &Address) -> io::Result<Option<
     let Some(mut request) = handshake::request::<Empty<Bytes>>(&nobody, &versions, address) else {
         return Ok(None);
     };
-    request
-        .headers_mut()
-        .insert(ASKS, HeaderValue::from_static("1"));
+    request.headers_mut().insert(ASKS, HeaderValue::from_static("1"));
     let response = send(identity, address, request).await?;
     let said = match response.status() {
         StatusCode::OK => serde_json::from_slice(response.body()).ok(),
@@ -94,9 +92,7 @@ async fn ask_there(identity: &Identity, address: &Address) -> io::Result<Option<
         }
         StatusCode::CONFLICT => {
             let problem: Option<Value> = serde_json::from_slice(response.body()).ok();
-            let code = problem
-                .as_ref()
-                .and_then(|problem| problem["code"].as_str());
+            let code = problem.as_ref().and_then(|problem| problem["code"].as_str());
             (code == Some("same_name")).then(|| of_first(&identity.name))
         }
         _ => None,

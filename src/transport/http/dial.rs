@@ -207,16 +207,11 @@ async fn refusal(response: hyper::Response<Incoming>) -> DialError {
     let text = match body.collect().await {
         Ok(body) => body.to_bytes(),
         Err(error) => {
-            return DialError::Refused {
-                status,
-                detail: error.to_string(),
-            };
+            return DialError::Refused { status, detail: error.to_string() };
         }
     };
     let problem: Option<serde_json::Value> = serde_json::from_slice(&text).ok();
-    let detail = problem
-        .as_ref()
-        .and_then(|problem| problem["detail"].as_str());
+    let detail = problem.as_ref().and_then(|problem| problem["detail"].as_str());
     DialError::Refused {
         status,
         detail: detail.map_or_else(|| text.escape_ascii().to_string(), str::to_owned),

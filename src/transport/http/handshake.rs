@@ -70,21 +70,12 @@ pub enum HandshakeError {
         "no wire version in common: node {peer} speaks {theirs:?}, this node {ours:?}; {}",
         advice(peer, theirs, ours)
     )]
-    NoCommonVersion {
-        peer: Arc<str>,
-        theirs: Vec<u32>,
-        ours: Vec<u32>,
-    },
+    NoCommonVersion { peer: Arc<str>, theirs: Vec<u32>, ours: Vec<u32> },
     #[error(
         "node {peer} belongs to cluster {theirs} and node {node} to cluster {ours}: \
          two clusters never mix; check the seeds of both"
     )]
-    OtherCluster {
-        peer: Arc<str>,
-        theirs: ClusterId,
-        node: Arc<str>,
-        ours: ClusterId,
-    },
+    OtherCluster { peer: Arc<str>, theirs: ClusterId, node: Arc<str>, ours: ClusterId },
     #[error(
         "node {0} reached itself, or another node that bears its name: leave a node out of its \
          own seeds, and give every node a name of its own"
@@ -189,10 +180,7 @@ fn cluster_text(cluster: Option<ClusterId>) -> HeaderValue {
 }
 
 fn text<'h>(headers: &'h HeaderMap, name: &'static str) -> Result<&'h str, HandshakeError> {
-    headers
-        .get(name)
-        .and_then(|value| value.to_str().ok())
-        .ok_or(HandshakeError::BadHeader(name))
+    headers.get(name).and_then(|value| value.to_str().ok()).ok_or(HandshakeError::BadHeader(name))
 }
 
 fn unescaped(headers: &HeaderMap, name: &'static str) -> Result<Arc<str>, HandshakeError> {
@@ -213,8 +201,7 @@ fn cluster(headers: &HeaderMap) -> Result<Option<ClusterId>, HandshakeError> {
     }
     let is_hex = text.len() == 16 && text.bytes().all(|byte| byte.is_ascii_hexdigit());
     let id = is_hex.then(|| u64::from_str_radix(text, 16).ok()).flatten();
-    id.map(|id| Some(ClusterId(id)))
-        .ok_or(HandshakeError::BadHeader(CLUSTER))
+    id.map(|id| Some(ClusterId(id))).ok_or(HandshakeError::BadHeader(CLUSTER))
 }
 
 fn asks_for_upgrade(headers: &HeaderMap) -> bool {
@@ -300,13 +287,11 @@ pub(super) fn judge(
 ) -> Result<u32, HandshakeError> {
     check_peer(identity, &offer.name, offer.cluster)?;
     let common = offer.versions.iter().filter(|v| versions.contains(v)).max();
-    common
-        .copied()
-        .ok_or_else(|| HandshakeError::NoCommonVersion {
-            peer: offer.name.clone(),
-            theirs: offer.versions.clone(),
-            ours: versions.to_vec(),
-        })
+    common.copied().ok_or_else(|| HandshakeError::NoCommonVersion {
+        peer: offer.name.clone(),
+        theirs: offer.versions.clone(),
+        ours: versions.to_vec(),
+    })
 }
 
 /// The answer that lets a peer in.
@@ -343,8 +328,7 @@ impl Identity {
         let version = judge(self, &versions, &offer).unwrap_or(0);
         let connection = request.extensions().get::<Arc<Connection>>();
         let of_mine = introduction(self, version);
-        self.closure
-            .admit(request.headers(), of_mine, connection.map(|known| &**known))
+        self.closure.admit(request.headers(), of_mine, connection.map(|known| &**known))
     }
 }
 
@@ -357,9 +341,8 @@ pub(super) fn read_answer(
     if !asks_for_upgrade(headers) {
         return Err(HandshakeError::BadHeader("upgrade"));
     }
-    let version = text(headers, VERSION)?
-        .parse()
-        .map_err(|_| HandshakeError::BadHeader(VERSION))?;
+    let version =
+        text(headers, VERSION)?.parse().map_err(|_| HandshakeError::BadHeader(VERSION))?;
     let answer = Answer {
         name: unescaped(headers, NODE)?,
         cluster: cluster(headers)?,
@@ -424,11 +407,7 @@ mod tests {
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
         let error = read_answer(&a, &[1], welcome(&newer, 2).headers());
         assert!(matches!(error, Err(HandshakeError::NoCommonVersion { .. })));
-        let error = judge(
-            &a,
-            &[1],
-            &offer_of(&identity("a", None), &[1]).expect("reads"),
-        );
+        let error = judge(&a, &[1], &offer_of(&identity("a", None), &[1]).expect("reads"));
         assert_eq!(error, Err(HandshakeError::SameName("a".into())));
     }
 

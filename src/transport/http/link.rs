@@ -53,12 +53,7 @@ pub(super) struct Link {
 
 impl Link {
     pub fn new(address: Address) -> Self {
-        Link {
-            address,
-            queue: Mutex::default(),
-            wake: Notify::new(),
-            met: Notify::new(),
-        }
+        Link { address, queue: Mutex::default(), wake: Notify::new(), met: Notify::new() }
     }
 
     pub fn address(&self) -> &Address {

@@ -69,11 +69,7 @@ pub struct Connection {
 impl Connection {
     /// A new connection; `binding` identifies its TLS session.
     pub fn new(binding: Option<Binding>) -> Self {
-        Connection {
-            binding,
-            asked: Mutex::default(),
-            proven: Mutex::default(),
-        }
+        Connection { binding, asked: Mutex::default(), proven: Mutex::default() }
     }
 }
 
@@ -185,20 +181,12 @@ impl Closure {
     pub(super) fn trust(&self, connection: Option<&Connection>) -> Trust {
         let proven = connection.map(|known| known.proven.lock());
         let proven = proven.map(|proven| proven.unwrap_or_else(PoisonError::into_inner).clone());
-        Trust {
-            known: self.secrets.as_ref().map(Shared::get),
-            proven: proven.flatten(),
-        }
+        Trust { known: self.secrets.as_ref().map(Shared::get), proven: proven.flatten() }
     }
 
     /// Treats peers by this mode, with these secrets.
     pub fn new(mode: Mode, secrets: Option<Shared>) -> Self {
-        Closure {
-            mode,
-            secrets,
-            unproven: Arc::default(),
-            told: Arc::default(),
-        }
+        Closure { mode, secrets, unproven: Arc::default(), told: Arc::default() }
     }
 
     /// How many connections had no proof, from peers and to peers, refused or not.
@@ -240,22 +228,13 @@ impl Closure {
         let (Some(connection), Some(theirs)) = (connection, nonce_in(asked)) else {
             return unproven().map_err(refuse);
         };
-        let mut waiting = connection
-            .asked
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = connection.asked.lock().unwrap_or_else(PoisonError::into_inner);
         let secrets = secrets.get();
         let Some(proof) = asked.get(PROOF) else {
             let mine = random_nonce();
             *waiting = Some((mine, of_mine.clone()));
             let binding = connection.binding;
-            return Err(Box::new(challenge(
-                &secrets,
-                asked,
-                of_mine,
-                [theirs, mine],
-                binding,
-            )));
+            return Err(Box::new(challenge(&secrets, asked, of_mine, [theirs, mine], binding)));
         };
         if proof == NONE {
             return unproven().map_err(refuse);
@@ -271,14 +250,9 @@ impl Closure {
             meeting.proven(DIALLING, |parts| secrets.proving(parts, &[proof]))
         });
         match proven {
-            None => self
-                .bear(ProofError::OtherSecret { who: who() })
-                .map_err(refuse),
+            None => self.bear(ProofError::OtherSecret { who: who() }).map_err(refuse),
             proven => {
-                *connection
-                    .proven
-                    .lock()
-                    .unwrap_or_else(PoisonError::into_inner) = proven;
+                *connection.proven.lock().unwrap_or_else(PoisonError::into_inner) = proven;
                 Ok(())
             }
         }
@@ -293,12 +267,7 @@ fn challenge(
     nonces: [Nonce; 2],
     binding: Option<Binding>,
 ) -> Response<Full<Bytes>> {
-    let meeting = Meeting {
-        dialling: asked,
-        accepting: &of_mine,
-        nonces,
-        binding,
-    };
+    let meeting = Meeting { dialling: asked, accepting: &of_mine, nonces, binding };
     let proofs = meeting.proven(ACCEPTING, |parts| secrets.prove(parts));
     let proofs: Vec<String> = proofs.iter().map(|proof| HEXLOWER.encode(proof)).collect();
     let proofs = HeaderValue::from_str(&proofs.join(",")).expect("hex is ASCII");
@@ -360,9 +329,7 @@ pub(super) async fn ask(
             binding,
         };
         let proofs = header(response.headers(), PROOF).split(|byte| *byte == b',');
-        let proofs = proofs
-            .take(MAX_LINES)
-            .filter_map(|proof| HEXLOWER.decode(proof).ok());
+        let proofs = proofs.take(MAX_LINES).filter_map(|proof| HEXLOWER.decode(proof).ok());
         let proofs: Vec<Vec<u8>> = proofs.collect();
         // This side's first secret is preferred, so that no connection uses the old line any more
         // when it is deleted.

@@ -26,12 +26,7 @@ pub struct PeerTls {
 impl PeerTls {
     /// Checks peers' certificates against these authorities, or the system's.
     pub fn new(authorities: Option<Authorities>, required: bool) -> Self {
-        PeerTls {
-            authorities,
-            required,
-            plain: Arc::default(),
-            told: Arc::default(),
-        }
+        PeerTls { authorities, required, plain: Arc::default(), told: Arc::default() }
     }
 
     /// How many connections to peers were plain.
@@ -92,11 +87,9 @@ pub(super) async fn reach(
 mod tests {
     #[test]
     fn hosts_are_named_as_in_certificates() {
-        for (address, host) in [
-            ("10.0.0.7:8101", "10.0.0.7"),
-            ("[::1]:8101", "::1"),
-            ("a.example:1", "a.example"),
-        ] {
+        for (address, host) in
+            [("10.0.0.7:8101", "10.0.0.7"), ("[::1]:8101", "::1"), ("a.example:1", "a.example")]
+        {
             assert_eq!(super::host(address), host);
         }
     }

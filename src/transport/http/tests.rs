@@ -141,16 +141,7 @@ impl OnSockets {
     fn expect_refused(&mut self, from: &str, to: &str) {
         self.send(from, to, probe(1));
         let inputs = self.take_when(from, &|inputs| !inputs.is_empty());
-        assert!(
-            matches!(
-                inputs[..],
-                [Input::Undelivered {
-                    overloaded: false,
-                    ..
-                }]
-            ),
-            "{inputs:?}"
-        );
+        assert!(matches!(inputs[..], [Input::Undelivered { overloaded: false, .. }]), "{inputs:?}");
     }
 }
 
@@ -230,9 +221,7 @@ fn clusters_that_differ_do_not_mix() {
     world.send("joiner", "a", probe(4));
     let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
     assert!(matches!(inputs[..], [Input::Peer { .. }]), "{inputs:?}");
-    let known = world.nodes["a"]
-        .transport
-        .introduction(NodeId::of("joiner"));
+    let known = world.nodes["a"].transport.introduction(NodeId::of("joiner"));
     assert_eq!(known.and_then(|known| known.cluster), Some(ClusterId(7)));
     world.expect_refused("joiner", "b");
 }
@@ -277,9 +266,7 @@ fn offer(name: &str, cluster: &str, versions: &str) -> String {
 
 fn connect_raw(world: &OnSockets, to: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(world.addresses[to]).expect("it listens");
-    stream
-        .set_read_timeout(Some(DEADLINE))
-        .expect("a socket can");
+    stream.set_read_timeout(Some(DEADLINE)).expect("a socket can");
     stream.write_all(request.as_bytes()).expect("it reads");
     stream
 }
@@ -352,9 +339,7 @@ fn accept_raw(listener: &TcpListener, name: &str) -> TcpStream {
 
 fn accept_raw_as(listener: &TcpListener, name: &str, version: u32) -> TcpStream {
     let (mut stream, _) = listener.accept().expect("someone dials");
-    stream
-        .set_read_timeout(Some(DEADLINE))
-        .expect("a socket can");
+    stream.set_read_timeout(Some(DEADLINE)).expect("a socket can");
     let mut head = Vec::new();
     let mut byte = [0];
     while !head.ends_with(b"\r\n\r\n") {
@@ -362,15 +347,8 @@ fn accept_raw_as(listener: &TcpListener, name: &str, version: u32) -> TcpStream 
         head.push(byte[0]);
     }
     let head = String::from_utf8(head).expect("text");
-    assert!(
-        head.starts_with("GET /internal/v1/peer HTTP/1.1\r\n"),
-        "{head}"
-    );
-    for line in [
-        "upgrade: kinfold-peer/1",
-        "kinfold-cluster: none",
-        "kinfold-wire-versions: 3,",
-    ] {
+    assert!(head.starts_with("GET /internal/v1/peer HTTP/1.1\r\n"), "{head}");
+    for line in ["upgrade: kinfold-peer/1", "kinfold-cluster: none", "kinfold-wire-versions: 3,"] {
         assert!(head.contains(&format!("\r\n{line}")), "{head}");
     }
     let answer = format!(
@@ -388,9 +366,7 @@ fn what_was_never_written_in_full_comes_back_when_the_connection_breaks() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = Address::from(listener.local_addr().expect("bound").to_string());
     let send = |world: &OnSockets, message| {
-        world
-            .transport("a")
-            .send(NodeId::of("b"), &address, message);
+        world.transport("a").send(NodeId::of("b"), &address, message);
     };
     send(&world, probe(1));
     let mut stream = accept_raw(&listener, "b");
@@ -407,24 +383,13 @@ fn what_was_never_written_in_full_comes_back_when_the_connection_breaks() {
     let is_module = |input: &Input| {
         matches!(
             input,
-            Input::Undelivered {
-                message: Message::Module { .. },
-                overloaded: false,
-                ..
-            }
+            Input::Undelivered { message: Message::Module { .. }, overloaded: false, .. }
         )
     };
     let inputs = world.take_when("a", &|inputs| inputs.len() > count);
-    assert_eq!(
-        inputs.iter().filter(|input| is_module(input)).count(),
-        count
-    );
+    assert_eq!(inputs.iter().filter(|input| is_module(input)).count(), count);
     let told = |input: &&Input| matches!(input, Input::Disconnected { .. });
-    assert_eq!(
-        inputs.iter().filter(told).count(),
-        1,
-        "the end is told once"
-    );
+    assert_eq!(inputs.iter().filter(told).count(), 1, "the end is told once");
 }
 
 #[test]
@@ -449,9 +414,7 @@ fn a_peer_that_takes_bytes_but_never_reads_is_given_up() {
     world.start("a");
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = Address::from(listener.local_addr().expect("bound").to_string());
-    world
-        .transport("a")
-        .send(NodeId::of("b"), &address, probe(1));
+    world.transport("a").send(NodeId::of("b"), &address, probe(1));
     let _stream = accept_raw(&listener, "b");
     let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
     assert!(matches!(inputs[..], [Input::Disconnected { peer }] if peer == NodeId::of("b")));
@@ -464,18 +427,14 @@ fn receipts_keep_a_connection_and_lies_end_it() {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let address = Address::from(listener.local_addr().expect("bound").to_string());
     for (receipt, is_true) in [(10_u64, true), (11, false)] {
-        world
-            .transport("a")
-            .send(NodeId::of("b"), &address, probe(1));
+        world.transport("a").send(NodeId::of("b"), &address, probe(1));
         let mut stream = accept_raw(&listener, "b");
         let mut frame = [0; frame::HEADER_BYTES + 2];
         stream.read_exact(&mut frame).expect("the probe comes");
         stream.write_all(&receipt.to_be_bytes()).expect("it reads");
         if is_true {
             // The same connection carries the next message.
-            world
-                .transport("a")
-                .send(NodeId::of("b"), &address, probe(2));
+            world.transport("a").send(NodeId::of("b"), &address, probe(2));
             stream.read_exact(&mut frame).expect("the probe comes");
             assert_eq!(frame[frame::HEADER_BYTES + 1], 2);
             drop(stream);
@@ -483,10 +442,7 @@ fn receipts_keep_a_connection_and_lies_end_it() {
             assert_eq!(stream.read(&mut frame).expect("a clean end"), 0);
         }
         let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
-        assert!(
-            matches!(inputs[..], [Input::Disconnected { .. }]),
-            "{inputs:?}"
-        );
+        assert!(matches!(inputs[..], [Input::Disconnected { .. }]), "{inputs:?}");
         let links = || world.nodes["a"].transport.figures().links;
         wait_until(|| links() == 0);
     }
@@ -505,10 +461,7 @@ fn closing_sends_what_waits_and_ends_every_task() {
     let node = &world.nodes["a"];
     node.runtime.block_on(node.transport.close());
     assert!(node.transport.shared.all_ended.try_lock().is_ok());
-    assert_eq!(
-        world.take_when("b", &|inputs| inputs.len() >= 1000).len(),
-        1000
-    );
+    assert_eq!(world.take_when("b", &|inputs| inputs.len() >= 1000).len(), 1000);
     // Later messages go nowhere, quietly.
     world.send("a", "b", probe(0));
     assert_eq!(world.nodes["a"].transport.figures().queued_messages, 0);
@@ -532,9 +485,7 @@ fn messages_per_second() {
         while world.nodes["a"].transport.figures().queued_messages > 8192 {
             std::thread::yield_now();
         }
-        world
-            .transport("a")
-            .send(NodeId::of("b"), &address, message.clone());
+        world.transport("a").send(NodeId::of("b"), &address, message.clone());
     }
     let inputs = world.take_when("b", &|inputs| inputs.len() >= count);
     let took_ms = now() - started;
@@ -550,9 +501,5 @@ fn messages_per_second() {
         frame::decode_one(out.chunk(), NEWEST).expect("good");
     }
     let decoded = now();
-    println!(
-        "{count} encoded in {} ms, decoded in {} ms",
-        encoded - started,
-        decoded - encoded
-    );
+    println!("{count} encoded in {} ms, decoded in {} ms", encoded - started, decoded - encoded);
 }

@@ -42,9 +42,7 @@ fn told(server: &Mock) -> Vec<(Option<String>, Option<String>)> {
     let text = |asked: &Asked, name: &HeaderName| asked.header(name).map(str::to_owned);
     let asked = server.asked();
     let asked = asked.iter();
-    asked
-        .map(|one| (text(one, &ATTEMPT), text(one, &SENT)))
-        .collect()
+    asked.map(|one| (text(one, &ATTEMPT), text(one, &SENT))).collect()
 }
 
 #[tokio::test]
@@ -58,17 +56,10 @@ async fn attempts_are_counted_and_have_the_time_of_the_first() {
     let numbers: Vec<String> = numbers.into_iter().flatten().collect();
     assert_eq!(numbers, ["1", "2", "3", "1", "2"]);
     // The first request did not know the cluster's time yet.
-    assert!(
-        sent[0].is_none() && sent[1..].iter().all(Option::is_some),
-        "{sent:?}"
-    );
+    assert!(sent[0].is_none() && sent[1..].iter().all(Option::is_some), "{sent:?}");
     assert_eq!((&sent[1], &sent[3]), (&sent[2], &sent[4]));
     // The caller may have sent this before.
-    table
-        .put("k", "v")
-        .idempotency_key("mine")
-        .await
-        .expect("written");
+    table.put("k", "v").idempotency_key("mine").await.expect("written");
     assert_eq!(told(&server).pop(), Some((None, None)));
 }
 
@@ -79,9 +70,7 @@ async fn a_node_that_does_not_know_attempts_is_seldom_told() {
     for _ in 0..5 {
         client.table("t").put("k", "v").await.expect("written");
     }
-    let told = told(&server)
-        .into_iter()
-        .filter(|(number, _)| number.is_some());
+    let told = told(&server).into_iter().filter(|(number, _)| number.is_some());
     assert_eq!(told.count(), 1);
 }
 
@@ -92,11 +81,7 @@ async fn a_condition_is_sent_and_a_success_has_tag_and_version() {
     let table = client.table("t");
     let seen = table.put("k", "v").if_absent().await.expect("written");
     assert_eq!((seen.etag(), seen.version()), ("\"a\"", Some(7)));
-    table
-        .put("k", "v".repeat(5_000))
-        .if_match(seen.etag())
-        .await
-        .expect("written");
+    table.put("k", "v".repeat(5_000)).if_match(seen.etag()).await.expect("written");
     table.delete("k").if_match("*").await.expect("deleted");
     let asked = server.asked();
     let said = |name| asked.iter().map(|one| one.header(name)).collect::<Vec<_>>();
@@ -124,11 +109,7 @@ async fn errors_tell_what_is_known() {
     let forbidden = || answer(409, &[], r#"{"code":"operation_refused","stored":"no"}"#);
     let lost = || answer(502, &[], "<html>");
     for (answers, kind, may_be_stored) in [
-        (
-            vec![maybe as fn() -> Answer],
-            ErrorKind::OutcomeUnknown,
-            true,
-        ),
+        (vec![maybe as fn() -> Answer], ErrorKind::OutcomeUnknown, true),
         (vec![lost, busy], ErrorKind::OutcomeUnknown, true),
         (vec![busy], ErrorKind::Other, false),
         (vec![maybe, unmet], ErrorKind::PreconditionFailed, false),
@@ -136,20 +117,14 @@ async fn errors_tell_what_is_known() {
         (vec![maybe, forgotten], ErrorKind::OutcomeForgotten, true),
     ] {
         let (found, problem) = refusal(answers).await;
-        assert_eq!(
-            (found, problem.may_be_stored()),
-            (kind, may_be_stored),
-            "{problem}"
-        );
+        assert_eq!((found, problem.may_be_stored()), (kind, may_be_stored), "{problem}");
     }
 }
 
 #[tokio::test]
 async fn a_refusal_has_the_item_as_it_is() {
-    let (_, absent) = refusal(vec![|| {
-        answer(412, &[(CONTEXT, "c")], r#"{"code":"precondition_failed"}"#)
-    }])
-    .await;
+    let (_, absent) =
+        refusal(vec![|| answer(412, &[(CONTEXT, "c")], r#"{"code":"precondition_failed"}"#)]).await;
     let item = absent.item().expect("it is known that there is none");
     assert_eq!((&item.found, item.version()), (&Found::Absent, None));
 
@@ -169,10 +144,7 @@ async fn a_refusal_has_the_item_as_it_is() {
     .await;
     let item = seen.item().expect("the answer has it");
     let value = item.values().next().expect("a value");
-    assert_eq!(
-        (&value.bytes[..], item.version()),
-        (&b"{\"n\":1}"[..], Some(7))
-    );
+    assert_eq!((&value.bytes[..], item.version()), (&b"{\"n\":1}"[..], Some(7)));
 }
 
 /// What comes of a write that was sent twice, where both attempts may still be answered: whether
@@ -225,17 +197,9 @@ async fn a_write_that_may_be_under_way_is_not_called_unreached() {
     let (_hanging, hung) = listen();
     let endpoints = format!("{hung},{}", nowhere());
     let client = Client::with_timeout(&endpoints, Duration::from_millis(50)).unwrap();
-    let error = client
-        .table("t")
-        .put("k", "v")
-        .await
-        .expect_err("no answer");
+    let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::OutcomeUnknown, "{error}");
     let client = Client::new(&nowhere()).unwrap();
-    let error = client
-        .table("t")
-        .put("k", "v")
-        .await
-        .expect_err("no answer");
+    let error = client.table("t").put("k", "v").await.expect_err("no answer");
     assert_eq!(error.kind(), ErrorKind::Other, "{error}");
 }

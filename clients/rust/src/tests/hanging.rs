@@ -93,16 +93,9 @@ impl World {
 
 #[test]
 fn a_node_that_hangs_costs_a_few_times_what_is_usual() {
-    for (kind, look) in [
-        (Kind::Read, Duration::ZERO),
-        (Kind::Write, WRITE_LOOK_PATIENCE),
-    ] {
+    for (kind, look) in [(Kind::Read, Duration::ZERO), (Kind::Write, WRITE_LOOK_PATIENCE)] {
         let is_write = kind == Kind::Write;
-        let about = About {
-            kind,
-            is_write,
-            ..READ
-        };
+        let about = About { kind, is_write, ..READ };
         let mut world = World::new();
         for _ in 0..30 {
             world.send(about, TAKES, 200);
@@ -134,11 +127,7 @@ fn a_cluster_that_is_slow_as_a_whole_is_hardly_asked_more() {
 
 #[test]
 fn who_waits_for_a_change_notices_that_the_node_hangs() {
-    let waits = About {
-        kind: Kind::Many,
-        wait: Duration::from_secs(30),
-        ..READ
-    };
+    let waits = About { kind: Kind::Many, wait: Duration::from_secs(30), ..READ };
     let mut world = World::new();
     world.send(waits, Duration::from_millis(29_500), 200);
     // The node is only silent because the request asked it to wait.
@@ -152,11 +141,7 @@ fn who_waits_for_a_change_notices_that_the_node_hangs() {
 #[test]
 fn a_write_that_is_only_slow_is_sent_once() {
     for kind in [Kind::Write, Kind::Operate, Kind::Many] {
-        let write = About {
-            kind,
-            is_write: true,
-            ..READ
-        };
+        let write = About { kind, is_write: true, ..READ };
         let mut world = World::new();
         for _ in 0..30 {
             world.send(write, TAKES, 200);

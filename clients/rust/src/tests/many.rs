@@ -28,21 +28,13 @@ async fn a_list_goes_on_where_it_ended() {
     };
     assert_eq!(one.key, Key::sorted("alice", [0, 255]));
     let value = one.item.values().next().expect("a value");
-    assert_eq!(
-        (&value.bytes[..], one.item.context().as_str()),
-        (&br#"{"n": 1.10}"#[..], "seen")
-    );
+    assert_eq!((&value.bytes[..], one.item.context().as_str()), (&br#"{"n": 1.10}"#[..], "seen"));
     assert!(matches!(&two.item.found, Found::Siblings(both) if both.len() == 2));
     assert_eq!(two.item.values().count(), 1);
     let rest = list().after(page.cursor.as_deref()).await.expect("a page");
     assert!(rest.items.is_empty() && rest.cursor.is_none());
-    let lines: Vec<String> = server
-        .asked
-        .lock()
-        .unwrap()
-        .iter()
-        .map(|asked| asked.line.clone())
-        .collect();
+    let lines: Vec<String> =
+        server.asked.lock().unwrap().iter().map(|asked| asked.line.clone()).collect();
     let path = "GET /v1/tables/orders/items/a%2Fb?prefix=%FF&reverse=true";
     assert_eq!(lines, [path.to_owned(), format!("{path}&cursor=on")]);
 }
@@ -66,12 +58,8 @@ async fn a_batch_has_an_answer_for_each() {
         Ask::operate("t", "e", r#"{"take":1}"#).expect("JSON"),
     ];
     let answers = client.batch(&asks).await.expect("answers");
-    let [
-        Answer::Item(item),
-        Answer::Written(context),
-        Answer::Written(_),
-        Answer::Failed(problem),
-    ] = &answers[..]
+    let [Answer::Item(item), Answer::Written(context), Answer::Written(_), Answer::Failed(problem)] =
+        &answers[..]
     else {
         panic!("{answers:?}");
     };
@@ -84,10 +72,7 @@ async fn a_batch_has_an_answer_for_each() {
     assert!(text.contains(r#""value":{"n": 1.10}"#), "{text}");
     let sent: serde_json::Value = serde_json::from_str(&text).expect("JSON");
     let put = &sent["requests"][1]["put"];
-    assert_eq!(
-        (&put["context"], &put["idempotency_key"]),
-        (&"seen".into(), &"k".into())
-    );
+    assert_eq!((&put["context"], &put["idempotency_key"]), (&"seen".into(), &"k".into()));
     assert!(Ask::operate("t", "e", "{").is_err());
 }
 
@@ -116,9 +101,7 @@ async fn what_may_pass_is_sent_again_alone() {
     let asked = server.asked.lock().unwrap();
     let key = |of: &Asked, at: usize| {
         let sent: serde_json::Value = serde_json::from_slice(&of.body).expect("JSON");
-        sent["requests"][at]["put"]["idempotency_key"]
-            .as_str()
-            .map(str::to_owned)
+        sent["requests"][at]["put"]["idempotency_key"].as_str().map(str::to_owned)
     };
     assert!(key(&asked[0], 1).is_some());
     assert_eq!(key(&asked[0], 1), key(&asked[1], 0));
@@ -129,22 +112,14 @@ async fn a_batch_that_was_refused_whole_is_an_error() {
     let server = Mock::new(|_| answer(400, &[], r#"{"code":"bad_request","request":0}"#));
     let client = Client::new(&server.url).expect("an endpoint");
     let refused = client.batch(&[Ask::get("none", "a")]).await;
-    assert!(
-        matches!(refused, Err(ClientError::Refused(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(ClientError::Refused(_))), "{refused:?}");
     assert!(client.batch(&[]).await.expect("nothing to do").is_empty());
 }
 
 #[tokio::test]
 async fn a_deletion_that_has_seen_nothing_deletes_nothing() {
-    let server = Mock::new(|_| {
-        answer(
-            200,
-            &[],
-            r#"{"answers":[{"status":404,"code":"not_found"}]}"#,
-        )
-    });
+    let server =
+        Mock::new(|_| answer(200, &[], r#"{"answers":[{"status":404,"code":"not_found"}]}"#));
     let client = Client::new(&server.url).expect("an endpoint");
     let unseen = Ask::delete("t", "a").context(&Context::default());
     let answers = client.batch(&[unseen, Ask::get("t", "b")]).await;

@@ -51,9 +51,7 @@ impl Asked {
 
 /// An answer with this status, headers and body.
 fn answer(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Response<Full<Bytes>> {
-    let mut answer = Response::builder()
-        .status(status)
-        .header("x-request-id", "1");
+    let mut answer = Response::builder().status(status).header("x-request-id", "1");
     for (name, value) in headers {
         answer = answer.header(name, *value);
     }
@@ -72,11 +70,7 @@ impl Mock {
     /// Answers each request with the result of `respond`, until the test's runtime ends.
     fn new(respond: impl Fn(&Asked) -> Response<Full<Bytes>> + Send + Sync + 'static) -> Mock {
         let (listener, url) = listen();
-        let mock = Mock {
-            url,
-            connections: Arc::default(),
-            asked: Arc::default(),
-        };
+        let mock = Mock { url, connections: Arc::default(), asked: Arc::default() };
         let (connections, asked) = (mock.connections.clone(), mock.asked.clone());
         let respond = Arc::new(respond);
         let acceptor = listener.acceptor(None).expect("a runtime");

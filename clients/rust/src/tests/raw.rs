@@ -26,13 +26,8 @@ async fn requests_arrive_as_asked_on_one_kept_connection() {
     let server = echo();
     let client = Client::new(&server.url).unwrap();
     let path = item_path("carts", b"al/ice\0\xff..", Some(b"a b"));
-    let request = Request::put(path, &b"value"[..])
-        .query("r", "2")
-        .query("w", "all");
-    let reply = client
-        .send(request.context("token").unwrap())
-        .await
-        .unwrap();
+    let request = Request::put(path, &b"value"[..]).query("r", "2").query("w", "all");
+    let reply = client.send(request.context("token").unwrap()).await.unwrap();
     assert_eq!(reply.status, StatusCode::OK);
     assert_eq!(
         server.asked()[0].line,
@@ -98,10 +93,7 @@ async fn nothing_there_says_what_to_do() {
     let url = nowhere();
     let error = Client::new(&url).unwrap().get("/x").await.unwrap_err();
     let text = error.to_string();
-    assert!(
-        text.starts_with(&format!("nothing answers at {url} (")),
-        "{text}"
-    );
+    assert!(text.starts_with(&format!("nothing answers at {url} (")), "{text}");
     assert!(text.contains("kinfold dev"), "{text}");
     assert!(error.is_unavailable());
 }
@@ -204,15 +196,7 @@ fn endpoints_are_checked() {
     ] {
         assert_eq!(Endpoint::parse(good, &Access::default()).unwrap().url, url);
     }
-    for bad in [
-        "",
-        "https://h_:1:2",
-        "ftp://h:1",
-        "h",
-        "http://h:1/a?b",
-        "u@h:1",
-        "h:x",
-    ] {
+    for bad in ["", "https://h_:1:2", "ftp://h:1", "h", "http://h:1/a?b", "u@h:1", "h:x"] {
         let text = Client::new(bad).err().expect(bad).to_string();
         assert!(text.contains("http://127.0.0.1:8101"), "{text}");
     }
@@ -228,10 +212,7 @@ fn problems_are_read_where_there_are_any() {
     let problem = reply(r#"{"type":"about:blank","code":"no_such_table","detail":"d"}"#).problem();
     assert_eq!((&*problem.code, &*problem.detail), ("no_such_table", "d"));
     let unknown = reply("<html>").problem();
-    assert_eq!(
-        (unknown.status, &*unknown.code, &*unknown.detail),
-        (404, "", "")
-    );
+    assert_eq!((unknown.status, &*unknown.code, &*unknown.detail), (404, "", ""));
 }
 
 #[tokio::test]
@@ -239,10 +220,7 @@ async fn another_web_server_is_no_node() {
     let url = answers_once("HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nhi");
     let client = Client::new(&url).unwrap();
     let error = client.put("/v1/tables/carts/items/ada", "").await;
-    assert!(
-        matches!(error, Err(ClientError::NoNode { .. })),
-        "{error:?}"
-    );
+    assert!(matches!(error, Err(ClientError::NoNode { .. })), "{error:?}");
 }
 
 #[test]
@@ -257,17 +235,9 @@ fn a_port_that_is_none_is_no_usual_one() {
         "127.0.0.1",
     ] {
         let refused = Client::new(endpoint).map(drop);
-        assert!(
-            matches!(refused, Err(ClientError::BadEndpoint { .. })),
-            "{endpoint}"
-        );
+        assert!(matches!(refused, Err(ClientError::BadEndpoint { .. })), "{endpoint}");
     }
-    for endpoint in [
-        "http://127.0.0.1",
-        "https://[::1]",
-        "http://[::1]:81",
-        "a.example:8101",
-    ] {
+    for endpoint in ["http://127.0.0.1", "https://[::1]", "http://[::1]:81", "a.example:8101"] {
         Client::new(endpoint).map(drop).expect(endpoint);
     }
 }

@@ -70,10 +70,7 @@ async fn what_was_read_must_still_be_so() {
 async fn what_would_fail_again_is_an_error() {
     let always = || refused(&[CHANGED, NOT_DONE, NOT_DONE]);
     let (client, server_) = server((0..5).map(|_| always()).collect());
-    let error = client
-        .transact(take_one)
-        .await
-        .expect_err("others were faster");
+    let error = client.transact(take_one).await.expect_err("others were faster");
     assert_eq!(error.kind(), ErrorKind::PreconditionFailed);
     assert_eq!(sent(&server_).len(), 5);
 
@@ -88,9 +85,6 @@ async fn what_would_fail_again_is_an_error() {
 
     let forbidden = r#"{"status":409,"code":"operation_refused","detail":"below zero"}"#;
     let (client, _server) = server(vec![refused(&[NOT_DONE, forbidden, NOT_DONE])]);
-    let error = client
-        .transact(take_one)
-        .await
-        .expect_err("it is forbidden");
+    let error = client.transact(take_one).await.expect_err("it is forbidden");
     assert_eq!(error.kind(), ErrorKind::OperationRefused);
 }

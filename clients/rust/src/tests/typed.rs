@@ -19,10 +19,7 @@ fn client_of(status: u16, headers: &[(HeaderName, &str)], body: &str) -> (Client
 }
 
 fn value(bytes: &'static str, content_type: &str) -> Value {
-    Value {
-        bytes: bytes.into(),
-        content_type: content_type.to_owned(),
-    }
+    Value { bytes: bytes.into(), content_type: content_type.to_owned() }
 }
 
 #[tokio::test]
@@ -35,10 +32,7 @@ async fn a_read_finds_a_value_siblings_or_nothing() {
     let apple = value(r#"{"apple":1}"#, "application/json");
     assert_eq!(item.found, Found::Value(apple.clone()));
     assert_eq!(item.values().collect::<Vec<_>>(), [&apple]);
-    assert_eq!(
-        apple.json::<serde_json::Value>().expect("JSON")["apple"],
-        serde_json::json!(1)
-    );
+    assert_eq!(apple.json::<serde_json::Value>().expect("JSON")["apple"], serde_json::json!(1));
 
     let siblings = r#"{"context":"seen","siblings":[
         {"value":"bWlsaw==","content_type":"text/plain","written_at":"2026-01-02T03:04:05Z","dot":"a:1"},
@@ -51,19 +45,13 @@ async fn a_read_finds_a_value_siblings_or_nothing() {
         written_at: format!("2026-01-02T03:04:0{second}Z"),
         dot: dot.to_owned(),
     };
-    let both = [
-        sibling(Some(milk.clone()), 5, "a:1"),
-        sibling(None, 6, "b:1"),
-    ];
+    let both = [sibling(Some(milk.clone()), 5, "a:1"), sibling(None, 6, "b:1")];
     assert_eq!(item.found, Found::Siblings(both.to_vec()));
     assert_eq!(item.values().collect::<Vec<_>>(), [&milk]);
 
     // The item was deleted, and its next value replaces the deletion.
     let item = read(404, &[token], r#"{"code":"not_found"}"#).await;
-    assert_eq!(
-        (&item.found, item.context().as_str()),
-        (&Found::Absent, "seen")
-    );
+    assert_eq!((&item.found, item.context().as_str()), (&Found::Absent, "seen"));
     let item = read(404, &[], r#"{"code":"not_found"}"#).await;
     assert!(item.context().is_empty());
     assert_eq!(item.values().count(), 0);
@@ -111,10 +99,7 @@ async fn writes_carry_what_was_seen_and_a_name_of_their_own() {
     let (client, server) = client_of(204, &[(CONTEXT, "new")], "");
     let table = client.table("a b");
     let seen = Context::from("old".to_owned());
-    let put = table
-        .put("k", "v")
-        .context(&seen)
-        .content_type("text/plain");
+    let put = table.put("k", "v").context(&seen).content_type("text/plain");
     assert_eq!(put.await.expect("written").as_str(), "new");
     let put = table.put(Key::sorted("day", [0xff]), "v").parameter("w", 3);
     put.context(&Context::default()).await.expect("written");
@@ -134,12 +119,7 @@ async fn writes_carry_what_was_seen_and_a_name_of_their_own() {
             "DELETE /v1/tables/a%20b/items/k",
         ]
     );
-    let all = |name| {
-        asked
-            .iter()
-            .map(|asked| asked.header(&name))
-            .collect::<Vec<_>>()
-    };
+    let all = |name| asked.iter().map(|asked| asked.header(&name)).collect::<Vec<_>>();
     assert_eq!(all(CONTEXT), [Some("old"), None, Some("old")]);
     assert_eq!(all(CONTENT_TYPE), [Some("text/plain"), None, None]);
     let names = all(crate::headers::IDEMPOTENCY_KEY);
@@ -157,10 +137,7 @@ async fn operations_are_posted_and_read_what_they_came_to() {
     let visits: Vec<u64> = item.values().map(|value| value.json().unwrap()).collect();
     assert_eq!(visits, [5]);
     let asked = &server.asked()[0];
-    assert_eq!(
-        asked.line,
-        "POST /v1/tables/counters/items/visits/operations"
-    );
+    assert_eq!(asked.line, "POST /v1/tables/counters/items/visits/operations");
     assert_eq!(&asked.body[..], br#"{"add":1}"#);
     assert!(asked.header(&crate::headers::IDEMPOTENCY_KEY).is_some());
 }

@@ -24,13 +24,8 @@ impl Fields<'_> {
         (partition, key): (Partition, &ItemKey),
     ) -> Result<Asked, Problem> {
         check_quorum(|name| self.said(name))?;
-        let item = |ask, attempt| StrictItem {
-            partition,
-            key: key.clone(),
-            ask,
-            attempt,
-            timeout_ms: 0,
-        };
+        let item =
+            |ask, attempt| StrictItem { partition, key: key.clone(), ask, attempt, timeout_ms: 0 };
         let said = || self.of_write(service, sent, key);
         let Write { ask, attempt, wish } = match verb {
             Verb::Get => return Ok(Asked::Strict(item(Ask::Get, None), Wish::default())),
@@ -72,9 +67,7 @@ impl Fields<'_> {
             sent,
             key: name.map(once::bare).transpose()?,
             wish: Wish::new(&given, key)?,
-            expires: expires
-                .map(|text| expires::checked(service, text))
-                .transpose()?,
+            expires: expires.map(|text| expires::checked(service, text)).transpose()?,
         })
     }
 }

@@ -18,10 +18,7 @@ use crate::protocol::catalog::CatalogChange;
 #[tokio::test]
 async fn a_node_that_lost_the_others_stops_to_believe_keys() {
     let stale_after = Duration::from_secs(60);
-    let guard = Guard {
-        stale_after: Some(stale_after),
-        ..guard(Mode::Enforce)
-    };
+    let guard = Guard { stale_after: Some(stale_after), ..guard(Mode::Enforce) };
     let server = serve_world(World::of(&["a", "b"]).await, guard).await;
     let key = server.key(1, &["read:raw"]).await;
     let get = || server.with_key(Method::GET, "/v1/tables/raw/items/a", &key, "");
@@ -45,13 +42,8 @@ async fn a_stream_begins_at_once_and_ends_with_its_key() {
     let key = server.key(1, &["read,define:raw"]).await;
     let table = "/v1/tables/raw";
     let shown = format!("Bearer {key}");
-    let typed = [
-        ("authorization", &*shown),
-        ("content-type", "application/json"),
-    ];
-    let kept = server
-        .send(Method::PATCH, table, &typed, r#"{"changes":"1d"}"#)
-        .await;
+    let typed = [("authorization", &*shown), ("content-type", "application/json")];
+    let kept = server.send(Method::PATCH, table, &typed, r#"{"changes":"1d"}"#).await;
     assert_eq!(kept.status, 200, "{kept:?}");
     let request = format!(
         "GET {table}/changes?wait=30s HTTP/1.1\r\nHost: x\r\nAuthorization: {shown}\r\n\

@@ -70,11 +70,7 @@ async fn until(server: &Server, what: &str, holds: impl AsyncFn() -> bool) {
 
 /// Waits until a lookup gives these sort keys.
 async fn finds(server: &Server, what: &str, keys: &[&str]) {
-    let is_so = async || {
-        look_up(server, what)
-            .await
-            .is_some_and(|found| found == keys)
-    };
+    let is_so = async || look_up(server, what).await.is_some_and(|found| found == keys);
     until(server, &format!("{what} gives {keys:?}"), is_so).await;
 }
 
@@ -129,10 +125,7 @@ async fn items_are_found_by_a_field_and_sorted_by_another() {
     for (what, keys) in [
         (r#"by_day/"42""#, &["3", "2", "4", "1"][..]),
         (r#"by_day/"42"?reverse=true&limit=1"#, &["1", "4", "2", "3"]),
-        (
-            r#"by_day/"42"?start=10&end="2026-02"&keys_only=true"#,
-            &["2", "4"],
-        ),
+        (r#"by_day/"42"?start=10&end="2026-02"&keys_only=true"#, &["2", "4"]),
         (r#"by_day/"42"?prefix="2026""#, &["1"]),
         ("by_day/42.0", &["5"]),
         ("by_day/true", &[]),
@@ -146,12 +139,7 @@ async fn items_are_found_by_a_field_and_sorted_by_another() {
     server.delete(&format!("{ORDERS}/items/a/1"), &[]).await;
     // Before the index knows it, no item comes that has another value.
     assert_eq!(look_up(&server, "by_day/42").await, Some(Vec::new()));
-    finds(
-        &server,
-        r#"by_day/"42"?keys_only=true"#,
-        &["5", "3", "2", "4"],
-    )
-    .await;
+    finds(&server, r#"by_day/"42"?keys_only=true"#, &["5", "3", "2", "4"]).await;
     finds(&server, "by_day/42?keys_only=true", &[]).await;
 }
 
@@ -193,11 +181,7 @@ async fn mistakes_are_told_and_change_nothing() {
         assert!(detail.contains(why), "{what}: {detail}");
     }
     let unknown = server.get(&format!("{ORDERS}/indexes/two/1")).await;
-    assert!(
-        unknown
-            .problem(404, "no_such_index")
-            .contains("one, within")
-    );
+    assert!(unknown.problem(404, "no_such_index").contains("one, within"));
     let long = json!({"a": "x".repeat(1_025)});
     let refused = put(&server, "k/1", long.clone()).await;
     assert!(refused.problem(422, "value_refused").contains("/a"));
@@ -213,11 +197,7 @@ async fn mistakes_are_told_and_change_nothing() {
         assert!(refused.problem(422, "invalid_table").contains("strict"));
     }
     let history = server.get(&format!("{ORDERS}/changes?every=true")).await;
-    assert!(
-        history
-            .problem(409, "no_changes_kept")
-            .contains("--history")
-    );
+    assert!(history.problem(409, "no_changes_kept").contains("--history"));
 }
 
 #[tokio::test]
@@ -235,17 +215,13 @@ async fn an_index_is_added_dropped_and_added_again_while_the_table_has_items() {
         change(&server, json!({"indexes": {"by_colour": "/colour"}})).await;
         let is_complete = async || {
             let found = look_up(&server, lookup).await;
-            found
-                .inspect(|found| assert_eq!(found, &keys[gone..]))
-                .is_some()
+            found.inspect(|found| assert_eq!(found, &keys[gone..])).is_some()
         };
         until(&server, "the index is complete", is_complete).await;
         change(&server, json!({"indexes": null})).await;
         let is_gone = async || rows(&server, all.clone()).await.is_empty();
         until(&server, "its rows are gone", is_gone).await;
-        server
-            .delete(&format!("{ORDERS}/items/p100/100"), &[])
-            .await;
+        server.delete(&format!("{ORDERS}/items/p100/100"), &[]).await;
     }
 }
 
@@ -262,10 +238,7 @@ async fn an_index_that_is_wrong_is_mended_and_goes_with_its_table() {
     let index = derivations::index(&table, "by_colour").expect("it has it");
     // An entry is lost, and an item without its entry hearing of it.
     let entries = rows(&server, index.shelf.range(table.id)).await;
-    let item = (
-        node.partition("orders", b"c"),
-        ItemKey::new(table.id, b"c", Some(b"3")),
-    );
+    let item = (node.partition("orders", b"c"), ItemKey::new(table.id, b"c", Some(b"3")));
     for (partition, key) in [entries[0].clone(), item] {
         let (keys, revision) = (vec![key], u64::MAX);
         let remove = Ask::Chore(Box::new(Chore::Remove { keys, revision }));
@@ -275,15 +248,10 @@ async fn an_index_that_is_wrong_is_mended_and_goes_with_its_table() {
     assert_eq!(node.compare_indexes(&table).await, Ok(2));
     finds(&server, lookup, &["1", "2"]).await;
     assert_eq!(node.compare_indexes(&table).await, Ok(0));
-    let deleted = server
-        .delete(&format!("{ORDERS}?confirm=orders"), &[])
-        .await;
+    let deleted = server.delete(&format!("{ORDERS}?confirm=orders"), &[]).await;
     assert_eq!(deleted.status, 204);
     server.put(ORDERS, &[], r#"{"consistency":"strict"}"#).await;
-    assert_eq!(
-        rows(&server, KeyRange::of_table(hidden(table.id))).await,
-        []
-    );
+    assert_eq!(rows(&server, KeyRange::of_table(hidden(table.id))).await, []);
 }
 
 #[tokio::test]
@@ -303,10 +271,7 @@ async fn a_history_has_every_change_with_the_item_before_it() {
     let cursor_of = |page: &Value| page["cursor"].as_str().expect("a cursor").to_owned();
     let (mut cursor, mut all) = (cursor_of(&begun), Vec::new());
     loop {
-        let page = server
-            .get(&format!("{path}&limit=2&cursor={cursor}"))
-            .await
-            .json();
+        let page = server.get(&format!("{path}&limit=2&cursor={cursor}")).await.json();
         cursor = cursor_of(&page);
         match page["items"].as_array().expect("items") {
             items if items.is_empty() => break,
@@ -318,24 +283,12 @@ async fn a_history_has_every_change_with_the_item_before_it() {
     let both = |change: &Value| json!([change["old"]["value"], change["value"]]);
     let wanted = json!([[null, 1], [1, 2], [2, null], [null, 3], [3, 5], [5, null]]);
     assert_eq!(of_a.iter().map(both).collect::<Value>(), wanted);
-    assert_eq!(
-        of_a[0]["version"].to_string(),
-        first.header("kinfold-version")
-    );
+    assert_eq!(of_a[0]["version"].to_string(), first.header("kinfold-version"));
     assert_eq!(of_a[1]["old"]["etag"], first.header("etag"));
-    assert_eq!(
-        of_a[2]["version"].to_string(),
-        gone.header("kinfold-version")
-    );
-    assert_eq!(
-        (&of_a[2]["deleted"], &of_a[5]["expired"]),
-        (&json!(true), &json!(true))
-    );
+    assert_eq!(of_a[2]["version"].to_string(), gone.header("kinfold-version"));
+    assert_eq!((&of_a[2]["deleted"], &of_a[5]["expired"]), (&json!(true), &json!(true)));
     assert!(of_a[3]["transaction"].is_string() && of_a[4].get("transaction").is_none());
-    assert_eq!(
-        (of_b.len(), &of_b[0]["transaction"]),
-        (1, &of_a[3]["transaction"])
-    );
+    assert_eq!((of_b.len(), &of_b[0]["transaction"]), (1, &of_a[3]["transaction"]));
     // A longer history does not bring back what a cursor was too late for.
     change(&server, json!({"history": "7d"})).await;
     server.world.clock.advance_ms(3_600_000);

@@ -18,11 +18,7 @@ async fn a_data_type_carries_operations_out_one_after_the_other() {
         async move { server.send(Method::POST, operations, &key, "1").await }
     };
     let first = next("a").await;
-    assert_eq!(
-        (first.status.as_u16(), &*first.body),
-        (200, &b"1"[..]),
-        "{first:?}"
-    );
+    assert_eq!((first.status.as_u16(), &*first.body), (200, &b"1"[..]), "{first:?}");
     let at_once = tokio::join!(next("b"), next("c"), next("d"));
     let numbers = [&at_once.0, &at_once.1, &at_once.2].map(|reply| reply.body.to_vec());
     let numbers: std::collections::BTreeSet<Vec<u8>> = numbers.into_iter().collect();
@@ -38,21 +34,14 @@ async fn a_data_type_carries_operations_out_one_after_the_other() {
     let unmet = [("if-none-match", "*")];
     let unmet = server.send(Method::POST, &operations, &unmet, "1").await;
     unmet.problem(412, "precondition_failed");
-    server
-        .put(item, &[], "7")
-        .await
-        .problem(405, "operations_only");
+    server.put(item, &[], "7").await.problem(405, "operations_only");
     let (reply, answers) = batch(
         &server,
         &[],
         json!([{"operation": {"table": "orders", "partition_key": "k", "body": 5}}]),
     )
     .await;
-    assert_eq!(
-        (reply.status.as_u16(), &answers[0]["value"]),
-        (200, &json!("9")),
-        "{reply:?}"
-    );
+    assert_eq!((reply.status.as_u16(), &answers[0]["value"]), (200, &json!("9")), "{reply:?}");
     assert_eq!(server.delete(item, &[]).await.status, 204);
     assert_eq!(server.post(&operations, "3").await.body, "3");
 }

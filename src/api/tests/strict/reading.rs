@@ -22,13 +22,7 @@ async fn a_partition_key_is_listed_as_in_eventual_tables() {
     let server = serve_sorted("").await;
     let list = "/v1/tables/orders/items/alice";
     for (key, value) in [("0001", "a"), ("0002", "b"), ("0003", "c"), ("1000", "d")] {
-        assert_eq!(
-            server
-                .put(&format!("{list}/{key}"), &[], value)
-                .await
-                .status,
-            204
-        );
+        assert_eq!(server.put(&format!("{list}/{key}"), &[], value).await.status, 204);
     }
     server.put("/v1/tables/orders/items/bob/7", &[], "x").await;
     for (query, found) in [
@@ -52,23 +46,13 @@ async fn a_partition_key_is_listed_as_in_eventual_tables() {
     assert_eq!(item["version"].to_string(), one.header("kinfold-version"));
     assert_eq!(item.get("siblings"), None);
     let cursor = first["cursor"].as_str().expect("more follows");
-    let rest = server
-        .get(&format!("{list}?limit=2&keys_only=true&cursor={cursor}"))
-        .await
-        .json();
-    assert_eq!(
-        (keys(&rest), &rest["cursor"]),
-        (vec!["0003", "1000"], &Value::Null)
-    );
+    let rest = server.get(&format!("{list}?limit=2&keys_only=true&cursor={cursor}")).await.json();
+    assert_eq!((keys(&rest), &rest["cursor"]), (vec!["0003", "1000"], &Value::Null));
     let members: Vec<&String> = rest["items"][0].as_object().unwrap().keys().collect();
     let heads = ["context", "etag", "partition_key", "sort_key", "version"];
     assert_eq!(members, heads);
     for query in ["r=1", "siblings=true", "quorum=sloppy"] {
-        assert_eq!(
-            server.get(&format!("{list}?{query}")).await.status,
-            400,
-            "{query}"
-        );
+        assert_eq!(server.get(&format!("{list}?{query}")).await.status, 400, "{query}");
     }
 }
 
@@ -84,16 +68,10 @@ async fn a_whole_table_is_listed_page_by_page() {
     let mut found = Vec::new();
     let mut cursor = String::new();
     loop {
-        let page = server
-            .get(&format!("{TABLE}/items?limit=7&cursor={cursor}"))
-            .await;
+        let page = server.get(&format!("{TABLE}/items?limit=7&cursor={cursor}")).await;
         let page = page.json();
         let items = page["items"].as_array().expect("items");
-        found.extend(
-            items
-                .iter()
-                .map(|item| item["partition_key"].as_str().unwrap().to_owned()),
-        );
+        found.extend(items.iter().map(|item| item["partition_key"].as_str().unwrap().to_owned()));
         match page["cursor"].as_str() {
             Some(next) => cursor = next.to_owned(),
             None => break,
@@ -125,30 +103,19 @@ async fn changes_tell_each_item_as_it_is() {
     let [one, other] = &told["items"].as_array().expect("items")[..] else {
         panic!("{told}");
     };
-    assert_eq!(
-        (&one["value"], &one["sort_key"]),
-        (&json!("new"), &json!("1"))
-    );
+    assert_eq!((&one["value"], &one["sort_key"]), (&json!("new"), &json!("1")));
     assert_eq!(one["version"].to_string(), made.header("kinfold-version"));
     assert_eq!(one["etag"], made.header("etag"));
-    assert_eq!(
-        (&other["deleted"], &other["sort_key"]),
-        (&json!(true), &json!("2"))
-    );
+    assert_eq!((&other["deleted"], &other["sort_key"]), (&json!(true), &json!("2")));
     assert_eq!(other["version"].to_string(), gone.header("kinfold-version"));
     assert_eq!(other.get("etag"), None);
     let cursor = told["cursor"].as_str().expect("a cursor");
     let rest = server.get(&format!("{path}?cursor={cursor}")).await.json();
     assert_eq!(rest["items"], json!([]));
-    let all = server
-        .get(&format!("{path}?cursor=start&limit=1"))
-        .await
-        .json();
+    let all = server.get(&format!("{path}?cursor=start&limit=1")).await.json();
     assert_eq!(all["items"].as_array().expect("items").len(), 1);
     let none = serve_strict().await;
-    none.get(&format!("{TABLE}/changes"))
-        .await
-        .problem(409, "no_changes_kept");
+    none.get(&format!("{TABLE}/changes")).await.problem(409, "no_changes_kept");
 }
 
 #[tokio::test]
@@ -160,23 +127,12 @@ async fn an_explanation_names_the_leader_and_the_version() {
         both.problem(400, "bad_request");
     }
     let nothing = server.get(&path).await.json();
-    assert_eq!(
-        (&nothing["status"], &nothing["outcome"]),
-        (&json!(404), &json!("absent"))
-    );
-    let made = server
-        .put(ITEM, &[("content-type", "application/json")], "[1]")
-        .await;
+    assert_eq!((&nothing["status"], &nothing["outcome"]), (&json!(404), &json!("absent")));
+    let made = server.put(ITEM, &[("content-type", "application/json")], "[1]").await;
     let told = server.get(&path).await.json();
-    assert_eq!(
-        (&told["value"], &told["outcome"]),
-        (&json!([1]), &json!("value"))
-    );
+    assert_eq!((&told["value"], &told["outcome"]), (&json!([1]), &json!("value")));
     assert_eq!(told["etag"], made.header("etag"));
-    assert_eq!(
-        (&told["leader"], &told["replicas"][0]["saw"]),
-        (&json!("a"), &json!("state"))
-    );
+    assert_eq!((&told["leader"], &told["replicas"][0]["saw"]), (&json!("a"), &json!("state")));
     let story = told["story"].as_str().expect("a story");
     assert!(story.contains(made.header("kinfold-version")), "{story}");
 }
@@ -184,9 +140,7 @@ async fn an_explanation_names_the_leader_and_the_version() {
 #[tokio::test]
 async fn copies_bring_items_back_with_their_versions() {
     let server = serve_strict().await;
-    let made = server
-        .put(ITEM, &[("content-type", "text/plain")], "a")
-        .await;
+    let made = server.put(ITEM, &[("content-type", "text/plain")], "a").await;
     let version =
         |reply: &Reply| -> u64 { reply.header("kinfold-version").parse().expect("a number") };
     let copies = server.get(&format!("{TABLE}/copies?r=1")).await;
@@ -195,18 +149,13 @@ async fn copies_bring_items_back_with_their_versions() {
         let path = format!("/v1/tables/{table}");
         let closed = r#"{"consistency":"strict","restoring":"run"}"#;
         assert_eq!(server.put(&path, &[], closed).await.status, 201);
-        server
-            .get(&format!("{path}/items/k"))
-            .await
-            .problem(503, "not_ready");
+        server.get(&format!("{path}/items/k")).await.problem(503, "not_ready");
         let form = [("content-type", "application/vnd.kinfold.copies")];
         let mut body = copies.body.to_vec();
         body.truncate(body.len() - 7);
         let sent = server.put(&format!("{path}/copies?w=2"), &form, body).await;
         assert_eq!(sent.status, 204, "{sent:?}");
-        let open = server
-            .send(Method::PATCH, &path, &[], r#"{"restoring":null}"#)
-            .await;
+        let open = server.send(Method::PATCH, &path, &[], r#"{"restoring":null}"#).await;
         assert_eq!(open.status, 200, "{open:?}");
         server.get(&format!("{path}/items/k")).await
     };

@@ -46,12 +46,8 @@ async fn value_of(server: &Server, key: &str) -> String {
 async fn all_is_done_and_each_answer_has_its_tag_and_version() {
     let server = serve_strict().await;
     let absent = json!({"if_none_match": "*"});
-    let parts = [
-        put("a", 1),
-        put("b", 2),
-        part("delete", "c", json!({})),
-        part("check", "d", absent),
-    ];
+    let parts =
+        [put("a", 1), put("b", 2), part("delete", "c", json!({})), part("check", "d", absent)];
     let done = transact(&server, &parts).await;
     assert_eq!(done.status, 200, "{done:?}");
     assert_eq!(statuses(&done), [204, 204, 404, 204]);
@@ -61,10 +57,7 @@ async fn all_is_done_and_each_answer_has_its_tag_and_version() {
     assert_eq!(first["version"].to_string(), read.header("kinfold-version"));
 
     let is = json!({"if_match": first["etag"]});
-    let parts = [
-        part("check", "a", is.clone()),
-        part("delete", "b", json!({})),
-    ];
+    let parts = [part("check", "a", is.clone()), part("delete", "b", json!({}))];
     let done = transact(&server, &parts).await;
     assert_eq!(statuses(&done), [204, 204], "{done:?}");
     assert_eq!(done.json()["answers"][0]["etag"], is["if_match"]);
@@ -114,10 +107,7 @@ async fn operations_are_a_part_of_it() {
 #[tokio::test]
 async fn gets_alone_are_a_picture() {
     let server = serve_strict().await;
-    assert_eq!(
-        transact(&server, &[put("a", 1), put("b", 2)]).await.status,
-        200
-    );
+    assert_eq!(transact(&server, &[put("a", 1), put("b", 2)]).await.status, 200);
     let gets = ["a", "b", "c"].map(|key| part("get", key, json!({})));
     let seen = transact(&server, &gets).await;
     assert_eq!(seen.status, 200, "{seen:?}");
@@ -143,16 +133,9 @@ async fn the_same_sent_again_gets_the_first_answer() {
     let absent = json!({"value": 1, "if_none_match": "*"});
     let parts = [part("put", "a", absent), put("c", 3)];
     let key = [("idempotency-key", "order 2")];
-    transact_as(&server, &key, &parts)
-        .await
-        .problem(409, "transaction_refused");
-    assert_eq!(
-        server.delete("/v1/tables/locks/items/a", &[]).await.status,
-        204
-    );
-    transact_as(&server, &key, &parts)
-        .await
-        .problem(409, "transaction_refused");
+    transact_as(&server, &key, &parts).await.problem(409, "transaction_refused");
+    assert_eq!(server.delete("/v1/tables/locks/items/a", &[]).await.status, 204);
+    transact_as(&server, &key, &parts).await.problem(409, "transaction_refused");
     let first = [("idempotency-key", "order 3"), ("kinfold-attempt", "1")];
     assert_eq!(transact_as(&server, &first, &parts).await.status, 200);
 }
@@ -171,11 +154,7 @@ async fn what_is_no_transaction_is_refused_before_anything_is_done() {
         vec![put("a", 1), put("a", 2)],
         vec![put("a", 1), part("get", "b", json!({}))],
         vec![part("check", "a", json!({}))],
-        vec![part(
-            "put",
-            "a",
-            json!({"value": 1, "idempotency_key": "b"}),
-        )],
+        vec![part("put", "a", json!({"value": 1, "idempotency_key": "b"}))],
         many,
     ] {
         transact(&server, &parts).await.problem(400, "bad_request");

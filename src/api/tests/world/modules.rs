@@ -41,10 +41,7 @@ fn info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
 /// The reconcilers that every cluster has: `lines`, and the data type `sum`.
 pub fn built_in() -> Vec<(&'static str, ModuleInfo)> {
     let lines = info(Digest::of(LINES), LINES.len(), ModuleKind::Reconciler);
-    vec![
-        ("lines", lines),
-        ("sum", info(COUNTER, 100, ModuleKind::DataType)),
-    ]
+    vec![("lines", lines), ("sum", info(COUNTER, 100, ModuleKind::DataType))]
 }
 
 impl Modules for Shelf {
@@ -85,10 +82,8 @@ impl Modules for Shelf {
                     counterexample: serde_json::json!({"law": "order-free", "inputs": ["a", "b"]}),
                 });
             }
-            module.lawfulness = Lawfulness::Unlawful {
-                law: "order-free".into(),
-                counterexample: "a, b".into(),
-            };
+            module.lawfulness =
+                Lawfulness::Unlawful { law: "order-free".into(), counterexample: "a, b".into() };
         }
         Ok(module)
     }
@@ -98,12 +93,7 @@ impl Modules for Shelf {
     }
 
     fn health(&self, _: Digest) -> ModuleFigures {
-        ModuleFigures {
-            folds: 9,
-            failures: 3,
-            refusals: 2,
-            fuel: 0,
-        }
+        ModuleFigures { folds: 9, failures: 3, refusals: 2, fuel: 0 }
     }
 
     fn all_health(&self) -> BTreeMap<Digest, ModuleFigures> {
@@ -115,20 +105,13 @@ impl Guests for Shelf {
     fn submit(&self, request: GuestRequest, done: Done) {
         let has = |text: &[u8]| {
             let mut siblings = request.siblings.iter();
-            siblings.any(|one| {
-                one.version
-                    .value
-                    .as_ref()
-                    .is_some_and(|value| value.starts_with(text))
-            })
+            siblings
+                .any(|one| one.version.value.as_ref().is_some_and(|value| value.starts_with(text)))
         };
         let reply = if has(b"poison") {
             GuestReply::Failed("trap: unreachable\nat café".into())
         } else if has(b"delete us") {
-            GuestReply::Done {
-                value: None,
-                view: None,
-            }
+            GuestReply::Done { value: None, view: None }
         } else {
             NativeGuests::answer(&request)
         };

@@ -6,11 +6,7 @@ const HOUR_US: u64 = 3_600_000_000;
 const ME: &str = "10.0.0.1:1";
 
 fn life(id: u64, moved: bool, began_us: u64) -> Life {
-    Life {
-        id,
-        moved,
-        began_us,
-    }
+    Life { id, moved, began_us }
 }
 
 fn identity() -> Identity {
@@ -37,11 +33,7 @@ fn past() -> Past {
         born: 1,
         incarnation: 5,
         others: vec!["10.0.0.2:1".into()],
-        lease: Some(Lease {
-            incarnation: 5,
-            heartbeat: 100,
-            alive_us: 60_000_000,
-        }),
+        lease: Some(Lease { incarnation: 5, heartbeat: 100, alive_us: 60_000_000 }),
     }
 }
 
@@ -104,18 +96,10 @@ const BEHIND: Verdict = Verdict::Enter { behind: true };
 
 #[test]
 fn of_two_lives_exactly_one_yields() {
-    let lives = [
-        life(1, false, 5),
-        life(2, false, 5),
-        life(3, false, 9),
-        life(4, true, 1),
-    ];
+    let lives = [life(1, false, 5), life(2, false, 5), life(3, false, 9), life(4, true, 1)];
     for (place, one) in lives.iter().enumerate() {
         for other in &lives[place + 1..] {
-            assert!(
-                other.yields_to(one) && !one.yields_to(other),
-                "{one:?} {other:?}"
-            );
+            assert!(other.yields_to(one) && !one.yields_to(other), "{one:?} {other:?}");
         }
     }
 }
@@ -124,33 +108,19 @@ fn of_two_lives_exactly_one_yields() {
 fn where_nobody_answers_a_node_starts() {
     let silence = [Reply::Nobody, Reply::Silent].map(|reply| ("10.0.0.2:1".into(), reply));
     for (address, reply) in silence {
-        assert_eq!(
-            judge_as(Some(&past()), false, &[(address, reply)].into()),
-            ENTER
-        );
+        assert_eq!(judge_as(Some(&past()), false, &[(address, reply)].into()), ENTER);
     }
 }
 
 #[test]
 fn the_holder_of_a_name_keeps_it() {
-    let elsewhere = Known {
-        address: "10.0.0.9:1".into(),
-        is_up: true,
-        ..known(5, 90)
-    };
+    let elsewhere = Known { address: "10.0.0.9:1".into(), is_up: true, ..known(5, 90) };
     let asked = vec![("10.0.0.2:1", b(Some(elsewhere)))];
     let ask = Verdict::Ask(vec!["10.0.0.9:1".into()]);
     assert_eq!(judge(&past(), asked.clone()), ask);
     assert_eq!(judge_as(None, false, &heard(asked.clone())), ask);
-    let holder = |life, cluster| Testimony {
-        name: "a".into(),
-        life,
-        cluster,
-        ..b(None)
-    };
-    let in_use = Fault::NameInUse {
-        address: "10.0.0.9:1".into(),
-    };
+    let holder = |life, cluster| Testimony { name: "a".into(), life, cluster, ..b(None) };
+    let in_use = Fault::NameInUse { address: "10.0.0.9:1".into() };
     let meet = |testimony, serves| {
         let mut replies = heard(asked.clone());
         replies.extend(heard(vec![("10.0.0.9:1", testimony)]));
@@ -173,49 +143,28 @@ fn the_holder_of_a_name_keeps_it() {
     // Other members hear the node, but it does not answer at the moment.
     let mut replies = heard(asked);
     replies.insert("10.0.0.9:1".into(), Reply::Silent);
-    assert_eq!(
-        judge_as(Some(&past()), false, &replies),
-        Verdict::Wait(in_use)
-    );
+    assert_eq!(judge_as(Some(&past()), false, &replies), Verdict::Wait(in_use));
 }
 
 #[test]
 fn a_disk_that_went_back_is_known_by_what_others_heard() {
     let said = |known| vec![("10.0.0.2:1", b(Some(known)))];
     let mut recent = past();
-    recent.lease = recent.lease.map(|lease| Lease {
-        alive_us: HOUR_US,
-        ..lease
-    });
+    recent.lease = recent.lease.map(|lease| Lease { alive_us: HOUR_US, ..lease });
     for (known, verdict) in [
         (known(5, 100), ENTER),
         (known(5, 101), BEHIND),
         (known(6, 0), BEHIND),
         // The node has begun another life since, and a member remembers the last one.
-        (
-            Known {
-                before: Some((5, 101)),
-                ..known(5, 0)
-            },
-            BEHIND,
-        ),
+        (Known { before: Some((5, 101)), ..known(5, 0) }, BEHIND),
         // A node of 0.1 does not report lives.
-        (
-            Known {
-                born: 0,
-                ..known(0, 0)
-            },
-            ENTER,
-        ),
+        (Known { born: 0, ..known(0, 0) }, ENTER),
     ] {
         assert_eq!(judge(&recent, said(known.clone())), verdict, "{known:?}");
     }
     // A directory of 0.1 has no lease: only a later life proves that it is old, and nothing says
     // how old.
-    let unleased = Past {
-        lease: None,
-        ..past()
-    };
+    let unleased = Past { lease: None, ..past() };
     assert_eq!(judge(&unleased, said(known(5, 1_000))), ENTER);
     assert_eq!(judge(&unleased, said(known(6, 0))), BEHIND);
 }
@@ -223,19 +172,12 @@ fn a_disk_that_went_back_is_known_by_what_others_heard() {
 #[test]
 fn a_copy_from_before_forgotten_deletions_is_emptied_only_where_others_can_fill_it() {
     let mut old = past();
-    old.lease = old.lease.map(|lease| Lease {
-        alive_us: 59_999_999,
-        ..lease
-    });
+    old.lease = old.lease.map(|lease| Lease { alive_us: 59_999_999, ..lease });
     let behind_us = HOUR_US + 1;
     let proof = b(Some(known(6, 0)));
     let others = vec![("10.0.0.2:1", proof.clone())];
     assert_eq!(judge(&old, others.clone()), Verdict::Renew { behind_us });
-    let unsure = Testimony {
-        name: "c".into(),
-        could_refill: false,
-        ..proof
-    };
+    let unsure = Testimony { name: "c".into(), could_refill: false, ..proof };
     let others = [others, vec![("10.0.0.3:1", unsure)]].concat();
     let wait = Verdict::Wait(Fault::TooOld { hours: 1 });
     assert_eq!(judge(&old, others), wait);
@@ -243,11 +185,7 @@ fn a_copy_from_before_forgotten_deletions_is_emptied_only_where_others_can_fill_
 
 #[test]
 fn of_two_lone_clusters_that_name_each_other_one_stays() {
-    let alone = |ours| Past {
-        cluster: Some(ClusterId(ours)),
-        others: Vec::new(),
-        ..past()
-    };
+    let alone = |ours| Past { cluster: Some(ClusterId(ours)), others: Vec::new(), ..past() };
     let meets = |ours, theirs, would_join: &[&str]| {
         let said = Testimony {
             cluster: Some(ClusterId(theirs)),
@@ -256,29 +194,17 @@ fn of_two_lone_clusters_that_name_each_other_one_stays() {
         };
         judge(&alone(ours), vec![("10.0.0.2:1", said)])
     };
-    let joins = |theirs| Verdict::Join {
-        address: "10.0.0.2:1".into(),
-        theirs: ClusterId(theirs),
-    };
+    let joins = |theirs| Verdict::Join { address: "10.0.0.2:1".into(), theirs: ClusterId(theirs) };
     assert_eq!(meets(7, 8, &[ME]), ENTER);
     assert_eq!(meets(8, 7, &[ME]), joins(7));
     assert_eq!(meets(7, 8, &[]), joins(8));
     // A cluster with several members stays separate.
-    let said = Testimony {
-        cluster: Some(ClusterId(8)),
-        ..b(None)
-    };
+    let said = Testimony { cluster: Some(ClusterId(8)), ..b(None) };
     assert_eq!(judge(&past(), vec![("10.0.0.2:1", said.clone())]), ENTER);
     // But if the others expect this very node, its directory belongs to another cluster.
-    let expected = Testimony {
-        known: Some(known(3, 3)),
-        ..said
-    };
+    let expected = Testimony { known: Some(known(3, 3)), ..said };
     let wait = judge(&past(), vec![("10.0.0.2:1", expected)]);
-    assert!(
-        matches!(wait, Verdict::Wait(Fault::OtherCluster { .. })),
-        "{wait:?}"
-    );
+    assert!(matches!(wait, Verdict::Wait(Fault::OtherCluster { .. })), "{wait:?}");
 }
 
 #[test]
@@ -291,11 +217,7 @@ fn copies_that_are_given_one_name_are_one_cluster() {
 
 #[test]
 fn a_lease_is_renewed_before_it_ends() {
-    let at = |incarnation, heartbeat| Lease {
-        incarnation,
-        heartbeat,
-        alive_us: 1,
-    };
+    let at = |incarnation, heartbeat| Lease { incarnation, heartbeat, alive_us: 1 };
     let first = Lease::next(None, 1_000, at(5, 0)).expect("there is none");
     assert_eq!(first, at(5, 4));
     assert_eq!(Lease::next(Some(first), 1_000, at(5, 2)), None);
@@ -313,18 +235,11 @@ fn a_lease_is_renewed_before_it_ends() {
 
 #[test]
 fn a_cluster_that_was_founded_alone_joins_no_other() {
-    let alone = Past {
-        others: Vec::new(),
-        ..past()
-    };
+    let alone = Past { others: Vec::new(), ..past() };
     let other = ClusterId(8);
     let says = |would_join: &[&str]| {
         let would_join = would_join.iter().map(|address| (*address).into()).collect();
-        let said = Testimony {
-            cluster: Some(other),
-            would_join,
-            ..b(None)
-        };
+        let said = Testimony { cluster: Some(other), would_join, ..b(None) };
         heard(vec![("10.0.0.2:1", said)])
     };
     let judge = |serves, is_own, replies| judge_of(Some(&alone), (serves, is_own), &replies);
@@ -334,10 +249,7 @@ fn a_cluster_that_was_founded_alone_joins_no_other() {
     // If the config of a staging node names the seeds of production, that is a mistake, which the
     // node reports.
     let waits = judge(false, true, says(&[]));
-    assert!(
-        matches!(waits, Verdict::Wait(Fault::OwnCluster { .. })),
-        "{waits:?}"
-    );
+    assert!(matches!(waits, Verdict::Wait(Fault::OwnCluster { .. })), "{waits:?}");
     // The node goes on if it runs already, or if the other one would join it.
     assert_eq!(judge(true, true, says(&[])), ENTER);
     assert_eq!(judge(false, true, says(&[ME])), ENTER);

@@ -4,24 +4,14 @@ use super::*;
 
 /// All orders of three, and how long after one another they start.
 fn start_orders() -> impl Iterator<Item = Vec<(&'static str, u64)>> {
-    const ORDERS: [[usize; 3]; 6] = [
-        [0, 1, 2],
-        [0, 2, 1],
-        [1, 0, 2],
-        [1, 2, 0],
-        [2, 0, 1],
-        [2, 1, 0],
-    ];
+    const ORDERS: [[usize; 3]; 6] =
+        [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
     const GAPS_MS: [u64; 8] = [0, 1, 40, 300, 490, 700, 1_010, 2_500];
     ORDERS.into_iter().flat_map(|order| {
         GAPS_MS.into_iter().flat_map(move |first_ms| {
             GAPS_MS.into_iter().map(move |second_ms| {
                 let starts = [0, first_ms, first_ms + second_ms];
-                order
-                    .iter()
-                    .zip(starts)
-                    .map(|(&index, at_ms)| (ABC[index], at_ms))
-                    .collect()
+                order.iter().zip(starts).map(|(&index, at_ms)| (ABC[index], at_ms)).collect()
             })
         })
     })
@@ -42,26 +32,10 @@ fn three_seeds_settle_in_any_order() {
             panic!("{starts:?} did not settle:\n{}", network.describe());
         });
         slowest_ms = slowest_ms.max(settled_ms - last_ms);
-        assert!(
-            network.faults().is_empty(),
-            "{starts:?}: {:?}",
-            network.faults()
-        );
+        assert!(network.faults().is_empty(), "{starts:?}: {:?}", network.faults());
         for name in ABC {
-            assert_eq!(
-                network.node(name).is_ready(network.now_ms()),
-                Ok(()),
-                "{starts:?}"
-            );
-            assert_eq!(
-                network
-                    .node(name)
-                    .layout()
-                    .expect("in a cluster")
-                    .nodes()
-                    .len(),
-                3
-            );
+            assert_eq!(network.node(name).is_ready(network.now_ms()), Ok(()), "{starts:?}");
+            assert_eq!(network.node(name).layout().expect("in a cluster").nodes().len(), 3);
         }
         // The founder's operator sees that it founded, although other nodes are in the cluster
         // already.
@@ -70,15 +44,8 @@ fn three_seeds_settle_in_any_order() {
         // The state is stable: no layout follows, and no node counts as dead.
         let version = network.node("a").layout().expect("in a cluster").version();
         network.run_until(settled_ms + 10_000);
-        assert!(
-            network.is_settled(&ABC),
-            "{starts:?}\n{}",
-            network.describe()
-        );
-        assert_eq!(
-            network.node("a").layout().expect("in a cluster").version(),
-            version
-        );
+        assert!(network.is_settled(&ABC), "{starts:?}\n{}", network.describe());
+        assert_eq!(network.node("a").layout().expect("in a cluster").version(), version);
     }
     println!("three nodes: at most {slowest_ms} ms after the last start");
 }
@@ -109,25 +76,13 @@ fn a_node_that_is_not_the_first_seed_never_founds() {
     for name in ["b", "c", "d"] {
         assert_eq!(network.node(name).cluster(), None);
         let not_ready = network.node(name).is_ready(network.now_ms());
-        assert_eq!(
-            not_ready,
-            Err(NotReady::NoClusterYet {
-                first: "a:1".into()
-            })
-        );
+        assert_eq!(not_ready, Err(NotReady::NoClusterYet { first: "a:1".into() }));
     }
     network.stop("b");
     network.stop("c");
     network.run_until(130_000);
-    let not_ready = network
-        .node("d")
-        .is_ready(network.now_ms())
-        .unwrap_err()
-        .to_string();
-    assert!(
-        not_ready.contains("no seed answers: a:1, b:1, c:1"),
-        "{not_ready}"
-    );
+    let not_ready = network.node("d").is_ready(network.now_ms()).unwrap_err().to_string();
+    assert!(not_ready.contains("no seed answers: a:1, b:1, c:1"), "{not_ready}");
 }
 
 #[test]
@@ -166,9 +121,7 @@ fn a_wiped_first_seed_waits_for_others_that_are_just_starting() {
     network.run_until(now_ms + 600);
     network.start("b");
     network.start("c");
-    network
-        .settle(&ABC, now_ms + 4_000)
-        .expect("three settle again");
+    network.settle(&ABC, now_ms + 4_000).expect("three settle again");
     assert_eq!(network.node("a").cluster(), cluster);
 }
 
@@ -193,11 +146,7 @@ fn a_founder_that_dies_while_founding_leaves_no_second_cluster() {
         network.settle(&ABC, crash_ms + 6_000).unwrap_or_else(|| {
             panic!("crash at {crash_ms}:\n{}", network.describe());
         });
-        assert!(
-            network.faults().is_empty(),
-            "crash at {crash_ms}: {:?}",
-            network.faults()
-        );
+        assert!(network.faults().is_empty(), "crash at {crash_ms}: {:?}", network.faults());
     }
 }
 
@@ -210,11 +159,9 @@ fn two_lists_that_disagree_about_the_first_make_one_cluster() {
         network.start("a");
         network.run_until(gap_ms);
         network.start("b");
-        network
-            .settle(&["a", "b"], gap_ms + 4_000)
-            .unwrap_or_else(|| {
-                panic!("{gap_ms} ms apart:\n{}", network.describe());
-            });
+        network.settle(&["a", "b"], gap_ms + 4_000).unwrap_or_else(|| {
+            panic!("{gap_ms} ms apart:\n{}", network.describe());
+        });
     }
 }
 

@@ -49,10 +49,7 @@ impl Watch {
                 }
             }
         }
-        let serving: Vec<&String> = running
-            .iter()
-            .filter(|name| serves(network, name))
-            .collect();
+        let serving: Vec<&String> = running.iter().filter(|name| serves(network, name)).collect();
         // A node that was away sends no requests before it has caught up.
         let is_ready = |name: &&&String| network.node(name).is_ready(network.now_ms()).is_ok();
         for reader in serving.iter().filter(is_ready) {
@@ -62,11 +59,7 @@ impl Watch {
             let reading = at_hand.find(|stamp| stamp.0 == version).expect("at hand");
             let life = ((*reader).clone(), node.me().born);
             let before = self.reads.insert(life, reading.0).unwrap_or(0);
-            assert!(
-                reading.0 >= before,
-                "{reader} went back\n{}",
-                network.describe()
-            );
+            assert!(reading.0 >= before, "{reader} went back\n{}", network.describe());
             for other in &serving {
                 let has = ((*other).clone(), reading.0, reading.1);
                 // A node that holds nothing by that layout has nothing to sync.
@@ -158,10 +151,7 @@ fn one_that_joins_is_written_to_at_once_and_read_from_when_it_is_filled() {
     assert_eq!(d.is_ready(network.now_ms()), Err(NotReady::Joining));
     watch.settle(&mut network, &["a", "b", "c", "d"], 6_000);
     assert_eq!(network.node("d").is_ready(network.now_ms()), Ok(()));
-    assert_eq!(
-        network.node("a").layout().expect("in a cluster").version(),
-        before + 1
-    );
+    assert_eq!(network.node("a").layout().expect("in a cluster").version(), before + 1);
 }
 
 #[test]
@@ -191,22 +181,11 @@ fn one_that_leaves_serves_until_it_holds_nothing_and_is_gone_then() {
     assert_eq!(network.leave("c"), Ok(()));
     assert_eq!(network.leave("c"), Ok(()), "asked again, it goes on");
     watch.run(&mut network, 3_000);
-    assert!(
-        network
-            .node("a")
-            .reading()
-            .expect("one")
-            .nodes()
-            .contains(&NodeId::of("c"))
-    );
+    assert!(network.node("a").reading().expect("one").nodes().contains(&NodeId::of("c")));
     watch.run(&mut network, 7_000);
     let c = network.node("c");
     assert_eq!(c.me().status, Status::Leaving);
-    assert_eq!(
-        c.is_ready(network.now_ms()),
-        Ok(()),
-        "it still holds something"
-    );
+    assert_eq!(c.is_ready(network.now_ms()), Ok(()), "it still holds something");
     assert!(!c.reading().expect("one").nodes().contains(&NodeId::of("c")));
     network.split(&["c"]);
     network.holds("c", false);
@@ -216,14 +195,8 @@ fn one_that_leaves_serves_until_it_holds_nothing_and_is_gone_then() {
     network.heal();
     watch.settle(&mut network, &["a", "b", "d"], 3_000);
     watch.run(&mut network, 1_000);
-    assert_eq!(
-        network.node("c").is_ready(network.now_ms()),
-        Err(NotReady::Left)
-    );
-    assert_eq!(
-        network.node("a").member(NodeId::of("c")).map(|c| c.status),
-        Some(Status::Removed)
-    );
+    assert_eq!(network.node("c").is_ready(network.now_ms()), Err(NotReady::Left));
+    assert_eq!(network.node("a").member(NodeId::of("c")).map(|c| c.status), Some(Status::Removed));
     assert!(network.faults().is_empty(), "{:?}", network.faults());
     comes_back_only_wiped(&mut network, "c", &["a", "b", "d"]);
 }
@@ -243,10 +216,7 @@ fn comes_back_only_wiped(network: &mut Network, name: &str, others: &[&str]) {
         assert_eq!(not_ready, Err(NotReady::Fault(Fault::Removed)));
         assert!(!network.node(name).is_fit());
         for other in others {
-            let entry = network
-                .node(other)
-                .member(NodeId::of(name))
-                .expect("remembered");
+            let entry = network.node(other).member(NodeId::of(name)).expect("remembered");
             assert_eq!(entry.status, Status::Removed);
         }
         assert_eq!(version(network), before);
@@ -256,9 +226,7 @@ fn comes_back_only_wiped(network: &mut Network, name: &str, others: &[&str]) {
     network.start(name);
     let all: Vec<&str> = others.iter().copied().chain([name]).collect();
     let now_ms = network.now_ms();
-    network
-        .settle(&all, now_ms + 10_000)
-        .expect("it joins anew");
+    network.settle(&all, now_ms + 10_000).expect("it joins anew");
 }
 
 #[test]
@@ -287,11 +255,7 @@ fn one_that_was_removed_behind_its_back_finds_out_however_often_it_starts() {
         network.run_until(now_ms + 5_000);
     }
     let c = network.node("c");
-    assert_eq!(
-        (c.me().status, c.is_fit()),
-        (Status::Up, true),
-        "nobody told it"
-    );
+    assert_eq!((c.me().status, c.is_fit()), (Status::Up, true), "nobody told it");
     network.heal();
     let now_ms = network.now_ms();
     network.run_until(now_ms + 5_000);
@@ -307,17 +271,11 @@ fn what_cannot_be_meant_is_refused() {
     assert_eq!(network.remove("a", "c"), Err(RemoveRefused::IsUp { name }));
     assert_eq!(network.remove("a", "nobody"), Err(RemoveRefused::Unknown));
     let myself = network.remove("a", "a");
-    assert!(
-        matches!(myself, Err(RemoveRefused::IsUp { .. })),
-        "{myself:?}"
-    );
+    assert!(matches!(myself, Err(RemoveRefused::IsUp { .. })), "{myself:?}");
     for name in ["c", "b"] {
         assert_eq!(network.leave(name), Ok(()));
         watch.run(&mut network, 10_000);
-        assert_eq!(
-            network.node(name).is_ready(network.now_ms()),
-            Err(NotReady::Left)
-        );
+        assert_eq!(network.node(name).is_ready(network.now_ms()), Err(NotReady::Left));
     }
     assert_eq!(network.leave("a"), Err(LeaveRefused::LastMember));
     assert_eq!(network.node("a").is_ready(network.now_ms()), Ok(()));
@@ -373,16 +331,8 @@ fn a_dead_member_holds_up_changes_at_the_bound_and_its_removal_frees_them() {
     let a = network.node("a");
     assert_eq!(a.writing().count(), MAX_LAYOUTS);
     let newest = a.layout().expect("one").version();
-    assert_eq!(
-        newest,
-        before + MAX_LAYOUTS as u64 - 1,
-        "none was dropped for it"
-    );
-    assert_eq!(
-        a.reading().map(Layout::version),
-        Some(before),
-        "c has not seen any"
-    );
+    assert_eq!(newest, before + MAX_LAYOUTS as u64 - 1, "none was dropped for it");
+    assert_eq!(a.reading().map(Layout::version), Some(before), "c has not seen any");
     assert_eq!(network.remove("a", "c"), Ok(()));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
     watch.settle(&mut network, &names, 20_000);
@@ -390,11 +340,8 @@ fn a_dead_member_holds_up_changes_at_the_bound_and_its_removal_frees_them() {
 
 #[test]
 fn who_was_synced_to_a_layout_that_lost_takes_that_back() {
-    let candidate = |name: &str| Candidate {
-        node: NodeId::of(name),
-        weight_milli: 1_000,
-        zone: "z".into(),
-    };
+    let candidate =
+        |name: &str| Candidate { node: NodeId::of(name), weight_milli: 1_000, zone: "z".into() };
     let founding = Layout::founding(32, 3, candidate("a"));
     let mut rivals = ["b", "c"].map(|name| founding.next(&[candidate("a"), candidate(name)]));
     rivals.sort_by_key(Layout::digest);
@@ -419,11 +366,8 @@ fn who_was_synced_to_a_layout_that_lost_takes_that_back() {
 
 #[test]
 fn being_synced_to_a_layout_that_lost_is_not_being_synced_to_the_one_that_won() {
-    let candidate = |name: &str| Candidate {
-        node: NodeId::of(name),
-        weight_milli: 1_000,
-        zone: "z".into(),
-    };
+    let candidate =
+        |name: &str| Candidate { node: NodeId::of(name), weight_milli: 1_000, zone: "z".into() };
     let founding = Layout::founding(32, 3, candidate("a"));
     let winner = founding.next(&[candidate("a"), candidate("b")]);
     let mut node = network::lone_membership("a");

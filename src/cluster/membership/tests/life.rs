@@ -57,20 +57,14 @@ fn a_pause_is_not_a_death_and_the_sleeper_catches_up() {
     for step_ms in (0..6_000).step_by(50) {
         network.run_until(now_ms + step_ms);
         for name in ABC {
-            assert!(
-                ABC.iter()
-                    .all(|other| network.node(name).is_up(NodeId::of(other)))
-            );
+            assert!(ABC.iter().all(|other| network.node(name).is_up(NodeId::of(other))));
         }
     }
     network.pause("b", 20_000);
     let now_ms = network.now_ms();
     network.run_until(now_ms + 25_000);
     assert!(network.is_settled(&ABC));
-    assert!(
-        ABC.iter()
-            .all(|other| network.node("b").is_up(NodeId::of(other)))
-    );
+    assert!(ABC.iter().all(|other| network.node("b").is_up(NodeId::of(other))));
 }
 
 #[test]
@@ -121,10 +115,7 @@ fn quiet_gossip_is_small() {
     network.run_until(now_ms + 5_000);
     let before = network.traffic();
     network.run_until(now_ms + 65_000);
-    let (messages, bytes) = (
-        network.traffic().0 - before.0,
-        network.traffic().1 - before.1,
-    );
+    let (messages, bytes) = (network.traffic().0 - before.0, network.traffic().1 - before.1);
     // Each node sends two messages a second, and no probes.
     assert!(messages <= 3 * 60 * 3, "{messages}");
     assert!(bytes / messages <= 200, "{} bytes each", bytes / messages);

@@ -25,11 +25,7 @@ pub struct Faults {
 
 impl Default for Faults {
     fn default() -> Self {
-        Faults {
-            loss_percent: 0,
-            repeat_percent: 0,
-            longest_ms: 3,
-        }
+        Faults { loss_percent: 0, repeat_percent: 0, longest_ms: 3 }
     }
 }
 
@@ -55,13 +51,11 @@ fn identity(name: &str, seeds: &[&str]) -> Identity {
         wire_version: 1,
         seeds: seeds
             .iter()
-            .map(|seed| {
-                if seed.contains(':') {
-                    (*seed).into()
-                } else {
-                    format!("{seed}:1").into()
-                }
-            })
+            .map(
+                |seed| {
+                    if seed.contains(':') { (*seed).into() } else { format!("{seed}:1").into() }
+                },
+            )
             .collect(),
         partitions: 32,
         replicas: 3,
@@ -80,30 +74,10 @@ pub fn seeking_membership(name: &str, start_dice: u64) -> Membership {
 }
 
 enum Event {
-    Arrive {
-        from: NodeId,
-        from_name: String,
-        address: Address,
-        bytes: Vec<u8>,
-    },
-    Refused {
-        name: String,
-        life: u64,
-        to: NodeId,
-        bytes: Vec<u8>,
-    },
-    Stored {
-        name: String,
-        life: u64,
-        revision: u64,
-        bytes: Vec<u8>,
-    },
-    Transferred {
-        name: String,
-        life: u64,
-        version: u64,
-        digest: u128,
-    },
+    Arrive { from: NodeId, from_name: String, address: Address, bytes: Vec<u8> },
+    Refused { name: String, life: u64, to: NodeId, bytes: Vec<u8> },
+    Stored { name: String, life: u64, revision: u64, bytes: Vec<u8> },
+    Transferred { name: String, life: u64, version: u64, digest: u128 },
 }
 
 struct Host {
@@ -308,10 +282,7 @@ impl Network {
 
     /// The time at a node.
     pub fn now(&self, name: &str) -> Now {
-        Now {
-            wall_us: self.wall_us(name),
-            monotonic_ms: self.now_ms,
-        }
+        Now { wall_us: self.wall_us(name), monotonic_ms: self.now_ms }
     }
 
     /// How far the other node's clock is ahead, as the first node measures it.
@@ -345,12 +316,7 @@ impl Network {
         let first = self.node(names[0]);
         let stamp = |node: &Membership| {
             let layout = node.layout()?;
-            Some((
-                node.cluster()?,
-                layout.version(),
-                layout.digest(),
-                node.catalog().digest(),
-            ))
+            Some((node.cluster()?, layout.version(), layout.digest(), node.catalog().digest()))
         };
         names.iter().all(|name| {
             let node = self.node(name);
@@ -389,12 +355,7 @@ impl Network {
             };
             let members: Vec<String> = node
                 .members()
-                .map(|m| {
-                    format!(
-                        "{} {:?} {}.{}",
-                        m.name, m.status, m.incarnation, m.heartbeat
-                    )
-                })
+                .map(|m| format!("{} {:?} {}.{}", m.name, m.status, m.incarnation, m.heartbeat))
                 .collect();
             text += &format!(
                 "{name}: {:?}, {:?}, {members:?}, {:?}\n",

@@ -41,9 +41,7 @@ fn decode_in_pieces(mut stream: &[u8], pieces: &[usize]) -> (Vec<Message>, Resul
 fn a_probe_is_these_bytes() {
     // Drawn in full so that a change of layout cannot slip in unseen:
     // variant 6, id 300 as a varint.
-    let frame = frames(&[Message::Probe {
-        id: crate::message::MessageId(300),
-    }]);
+    let frame = frames(&[Message::Probe { id: crate::message::MessageId(300) }]);
     let payload = [6, 0xac, 2];
     let mut expected = vec![0, 0, 0, 3];
     expected.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());
@@ -67,13 +65,7 @@ fn a_stamp_tells_of_what_follows_and_is_no_message() {
     }
     let mut expected = samples::one_of_each();
     expected.truncate(2);
-    assert_eq!(
-        read,
-        [None, Some(7)]
-            .into_iter()
-            .zip(expected)
-            .collect::<Vec<_>>()
-    );
+    assert_eq!(read, [None, Some(7)].into_iter().zip(expected).collect::<Vec<_>>());
     assert_eq!(decoder.take_sent_ms(), Some(u32::MAX));
     assert!(decoder.is_between_frames());
     let stamp = stream.split_off(stream.len() - HEADER_BYTES);
@@ -99,11 +91,7 @@ fn an_oversized_message_leaves_the_buffer_alone() {
     // The largest that fits: variant, digest, option and a four-byte length.
     let largest = samples::module(MAX_FRAME_BYTES - 38);
     encode(&largest, NEWEST, &mut buffer).expect("fits to the byte");
-    assert_eq!(
-        buffer.len(),
-        before.len() + HEADER_BYTES + MAX_FRAME_BYTES,
-        "this is the largest"
-    );
+    assert_eq!(buffer.len(), before.len() + HEADER_BYTES + MAX_FRAME_BYTES, "this is the largest");
     let (decoded, end) = decode_in_pieces(&buffer, &[READ_STEP_BYTES]);
     assert_eq!(end, Ok(()));
     assert_eq!(decoded.last(), Some(&largest));
@@ -136,19 +124,13 @@ fn impossible_lengths_and_ends_are_refused() {
     for claimed in [0, MAX_FRAME_BYTES as u32 + 1, u32::MAX] {
         let mut frame = claimed.to_be_bytes().to_vec();
         frame.extend_from_slice(&[0; 12]);
-        assert_eq!(
-            decode_one(&frame, NEWEST),
-            Err(FrameError::BadLength { claimed })
-        );
+        assert_eq!(decode_one(&frame, NEWEST), Err(FrameError::BadLength { claimed }));
     }
     let payload = [6, 1, 0];
     let mut frame = vec![0, 0, 0, 3];
     frame.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());
     frame.extend_from_slice(&payload);
-    assert_eq!(
-        decode_one(&frame, NEWEST),
-        Err(FrameError::Malformed("end"))
-    );
+    assert_eq!(decode_one(&frame, NEWEST), Err(FrameError::Malformed("end")));
 }
 
 #[test]
@@ -170,11 +152,7 @@ fn a_message_of_the_future_costs_itself_alone() {
 
 #[test]
 fn a_peer_is_not_told_what_its_version_has_no_words_for() {
-    let newer = Message::NotUnderstood {
-        id: MessageId(1),
-        kind: 99,
-        why: "".into(),
-    };
+    let newer = Message::NotUnderstood { id: MessageId(1), kind: 99, why: "".into() };
     let mut buffer = frames(&[samples::probe(1)]);
     let before = buffer.clone();
     let refused = encode(&newer, FIRST, &mut buffer);
@@ -201,10 +179,7 @@ fn an_ill_formed_sibling_set_is_refused() {
     broken.push(0);
     broken.extend_from_slice(&payload[at + context.len()..]);
     assert!(postcard::from_bytes::<Message>(&broken).is_ok());
-    assert_eq!(
-        decode_payload(&broken, NEWEST),
-        Err(FrameError::Malformed("content"))
-    );
+    assert_eq!(decode_payload(&broken, NEWEST), Err(FrameError::Malformed("content")));
 }
 
 proptest! {

@@ -12,10 +12,7 @@ use crate::siblings::{SiblingSet, Version};
 
 /// A state whose value ends.
 pub fn expiring() -> SiblingSet {
-    let expires = Some(Expiry {
-        at_us: 5_000_000,
-        since_us: 20,
-    });
+    let expires = Some(Expiry { at_us: 5_000_000, since_us: 20 });
     let version = Version {
         expires,
         ..Version::new(Some(Bytes::from_static(b"value")), "text/plain".into(), 30)
@@ -27,13 +24,7 @@ pub fn expiring() -> SiblingSet {
 pub fn messages(id: MessageId) -> [Message; 3] {
     let partition = Partition(3);
     [
-        Message::Write {
-            id,
-            partition,
-            key: key(),
-            set: expiring(),
-            hint_for: None,
-        },
+        Message::Write { id, partition, key: key(), set: expiring(), hint_for: None },
         Message::Ask {
             id,
             question: Question::Exchange(Ask::Ended {

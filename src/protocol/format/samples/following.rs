@@ -9,14 +9,8 @@ use crate::questions::{Answer, Question};
 
 /// One of each message.
 pub fn messages(id: MessageId) -> Vec<Message> {
-    let after = || Reached {
-        log: 99,
-        after: vec![300, 0],
-    };
-    let reached = || LogReached {
-        log: 99,
-        sequences: vec![300],
-    };
+    let after = || Reached { log: 99, after: vec![300, 0] };
+    let reached = || LogReached { log: 99, sequences: vec![300] };
     let follow = |from| Message::Ask {
         id,
         question: Question::Changes(changes::Question::Read(Ask {
@@ -30,11 +24,7 @@ pub fn messages(id: MessageId) -> Vec<Message> {
         .into(),
     };
     let answer = Stretch {
-        rows: vec![Row {
-            key: key(),
-            state: set(b"value").hash(),
-            set: set(b"value"),
-        }],
+        rows: vec![Row { key: key(), state: set(b"value").hash(), set: set(b"value") }],
         reached: after(),
         done: true,
     };
@@ -42,14 +32,8 @@ pub fn messages(id: MessageId) -> Vec<Message> {
         follow(From::Now),
         follow(From::Start),
         follow(From::After(after())),
-        Message::Answer {
-            id,
-            answer: Answer::Changes(Ok(answer)),
-        },
-        Message::Answer {
-            id,
-            answer: Answer::Changes(Err(Refusal::ChangesGone)),
-        },
+        Message::Answer { id, answer: Answer::Changes(Ok(answer)) },
+        Message::Answer { id, answer: Answer::Changes(Err(Refusal::ChangesGone)) },
         Message::Answer {
             id,
             answer: Answer::Exchange(Ok(exchange::Answer::RootsReached {

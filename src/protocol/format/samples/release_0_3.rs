@@ -20,11 +20,8 @@ fn catalog() -> Catalog {
         name: Arc::from(name),
         module: module_info(name, kind, Lawfulness::Unchecked),
     };
-    let index = IndexDefinition {
-        first: "/email".into(),
-        second: Some("/day".into()),
-        within: false,
-    };
+    let index =
+        IndexDefinition { first: "/email".into(), second: Some("/day".into()), within: false };
     let table = CatalogChange::SetTable {
         name: Arc::from("sales"),
         definition: TableDefinition {
@@ -58,21 +55,15 @@ pub fn messages() -> Vec<Message> {
         client: context(),
         is_brief: false,
     };
-    let rejections = [
-        Refusal::ValueRefused("why".into()),
-        Refusal::KeyReused,
-        Refusal::StillFolding,
-    ];
+    let rejections =
+        [Refusal::ValueRefused("why".into()), Refusal::KeyReused, Refusal::StillFolding];
     let mut messages = vec![
         forward(1, Ask::Edit(edit)),
         Message::Ask {
             id,
             question: Question::Changes(changes::Question::Peek(key().table())).into(),
         },
-        Message::Adopt {
-            id,
-            catalog: Box::new(catalog()),
-        },
+        Message::Adopt { id, catalog: Box::new(catalog()) },
     ];
     messages.extend(rejections.map(|rejection| forwarded(2, Response::Refused(rejection))));
     messages

@@ -159,10 +159,7 @@ mod tests {
         Ask {
             table: TableId(1),
             partitions,
-            from: From::After(Reached {
-                log: 1,
-                after: vec![place],
-            }),
+            from: From::After(Reached { log: 1, after: vec![place] }),
             since_us,
             is_recent: true,
             limit: 100,
@@ -171,13 +168,10 @@ mod tests {
 
     /// The numbers of the questions that were asked since the last call.
     fn asked(alone: &mut Alone) -> Vec<u64> {
-        let messages = alone
-            .errands()
-            .into_iter()
-            .filter_map(|errand| match errand {
-                Errand::ToMyself(Message::Ask { id, .. }) => alone.desk.take_asked(id),
-                _ => None,
-            });
+        let messages = alone.errands().into_iter().filter_map(|errand| match errand {
+            Errand::ToMyself(Message::Ask { id, .. }) => alone.desk.take_asked(id),
+            _ => None,
+        });
         let numbers = messages.map(|(_, of)| match of {
             Asked::Question(questions::Asker::Changes(Asker::Readers(number))) => number,
             other => panic!("no question about changes: {other:?}"),
@@ -195,18 +189,8 @@ mod tests {
         asking.ask(&mut alone.io(), 3, me, behind(5, 50));
         asking.ask(&mut alone.io(), 4, me, behind(6, 100));
         let numbers = asked(&mut alone);
-        let readers: Vec<_> = numbers
-            .iter()
-            .map(|number| asking.take(*number, 9))
-            .collect();
-        assert_eq!(
-            readers,
-            [
-                Some((vec![1, 2], 100)),
-                Some((vec![3], 50)),
-                Some((vec![4], 100))
-            ]
-        );
+        let readers: Vec<_> = numbers.iter().map(|number| asking.take(*number, 9)).collect();
+        assert_eq!(readers, [Some((vec![1, 2], 100)), Some((vec![3], 50)), Some((vec![4], 100))]);
     }
 
     #[test]

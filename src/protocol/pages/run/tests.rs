@@ -18,18 +18,13 @@ fn rows(names: &[&str], done: bool) -> Rows {
         set: Some(set.clone()),
         until_us: None,
     });
-    Rows {
-        rows: rows.collect(),
-        done,
-    }
+    Rows { rows: rows.collect(), done }
 }
 
 /// A run in a partition whose owners are the first three of five nodes.
 fn run(r: usize, strict: bool, down: &[u64]) -> Run {
     let preference: Vec<NodeId> = (1..=5).map(NodeId).collect();
-    Run::new(&preference, 3, r, strict, ME, |node| {
-        !down.contains(&node.0)
-    })
+    Run::new(&preference, 3, r, strict, ME, |node| !down.contains(&node.0))
 }
 
 fn nodes(numbers: &[u64]) -> Vec<NodeId> {
@@ -144,10 +139,7 @@ fn an_owner_that_is_through_holds_nobody_back() {
     assert!(run.differ());
     run.next();
     give(&mut run, 2, &["a", "b"], false);
-    assert_eq!(
-        joined(run),
-        (vec!["a".into(), "b".into()], Some("b".into()))
-    );
+    assert_eq!(joined(run), (vec!["a".into(), "b".into()], Some("b".into())));
 }
 
 #[test]

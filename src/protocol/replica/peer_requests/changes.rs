@@ -24,13 +24,9 @@ impl PeerRequests {
         let keeps = table.is_some_and(|table| table.definition.changes.is_some());
         let mut partitions = ask.partitions.iter();
         let refusal = if !keeps {
-            Some(Refusal::NotReady(
-                "it does not keep the table's changes yet".to_owned(),
-            ))
+            Some(Refusal::NotReady("it does not keep the table's changes yet".to_owned()))
         } else if !partitions.all(|partition| io.cluster.is_filled(partition)) {
-            Some(Refusal::NotReady(
-                "it does not hold its data yet".to_owned(),
-            ))
+            Some(Refusal::NotReady("it does not hold its data yet".to_owned()))
         } else if io.is_full() {
             Some(Refusal::NotReady(
                 "its disk is full, so it lacks changes that others have".to_owned(),
@@ -85,14 +81,8 @@ pub(super) fn compare_roots(
         return Answer::Roots(verdicts);
     };
     let of = roots.iter().map(|root| (root.partition, root.class));
-    io.errand(Errand::Agreed(
-        theirs.log,
-        agreed(of, &verdicts, &mine, &theirs),
-    ));
-    Answer::RootsReached {
-        verdicts,
-        reached: mine,
-    }
+    io.errand(Errand::Agreed(theirs.log, agreed(of, &verdicts, &mine, &theirs)));
+    Answer::RootsReached { verdicts, reached: mine }
 }
 
 /// How one of this node's trees compares with a peer's.

@@ -27,9 +27,7 @@ impl PeerRequests {
         let partition = ask.partition;
         let refusal = if !io.cluster.is_filled(partition) {
             // This node is being filled: a row that it lacks would count as absent.
-            Some(Refusal::NotReady(
-                "it does not hold its data yet".to_owned(),
-            ))
+            Some(Refusal::NotReady("it does not hold its data yet".to_owned()))
         } else if self.scans >= MAX_SCANS && asker.0 != io.me {
             Some(Refusal::Overloaded)
         } else {

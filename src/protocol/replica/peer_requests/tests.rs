@@ -14,11 +14,7 @@ fn questions_that_wait_are_bounded_with_those_being_answered() {
     alone.press();
     let trees = Trees::default();
     for id in 0..2 * MAX_ANSWERING as u64 {
-        let pull = Ask::Pull {
-            partition: Partition(1),
-            class: NO_CLASS,
-            after: None,
-        };
+        let pull = Ask::Pull { partition: Partition(1), class: NO_CLASS, after: None };
         let from = (NodeId::of("b"), MessageId(id));
         answering.on_ask(&mut alone.io(), &trees, from, pull, NOTHING_ELSE);
     }

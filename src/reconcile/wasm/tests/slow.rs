@@ -8,12 +8,8 @@ use super::*;
 /// Workers with one thread, and without limits of fuel and time: an endless call goes on until the
 /// sandbox closes.
 fn one_thread() -> Workers {
-    let limits = SandboxLimits {
-        fuel: u64::MAX / 2,
-        deadline_ms: 3_600_000,
-        workers: 1,
-        ..limits()
-    };
+    let limits =
+        SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..limits() };
     let sandbox = Arc::new(Sandbox::new(limits, None).expect("a sandbox"));
     sandbox.load(built_in("lww")).expect("a module");
     Workers::start(sandbox).expect("a thread")
@@ -95,14 +91,8 @@ fn a_module_that_is_quick_again_is_let_back() {
     // machine is busy enough.
     let behind = [(); 3].map(|()| misbehave(&workers, "fine"));
     let legal = [done("finex"), GuestReply::Overloaded];
-    assert!(
-        behind.iter().all(|reply| legal.contains(reply)),
-        "{behind:?}"
-    );
-    assert_eq!(
-        spinning.try_recv(),
-        Ok(failed("ran out of fuel (limit 300000000)"))
-    );
+    assert!(behind.iter().all(|reply| legal.contains(reply)), "{behind:?}");
+    assert_eq!(spinning.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
     // The thread of the slow lane ends a moment after its last answer.
     while workers.slow_calls() > 0 {
         thread::yield_now();

@@ -101,11 +101,7 @@ impl Stored {
 }
 
 pub fn follow(store: &MemoryStore, ask_for: Ask) -> Option<Stretch> {
-    let request = StoreRequest::Changes {
-        ask: ask_for,
-        class: CLASS,
-        max_bytes: usize::MAX,
-    };
+    let request = StoreRequest::Changes { ask: ask_for, class: CLASS, max_bytes: usize::MAX };
     match ask(store, request) {
         StoreReply::Changes(found) => found,
         other => unreachable!("changes were asked for, not {other:?}"),
@@ -114,25 +110,14 @@ pub fn follow(store: &MemoryStore, ask_for: Ask) -> Option<Stretch> {
 
 pub fn keep(store: &MemoryStore, now_us: u64) {
     let tables = vec![(TABLE, KEPT_MS * 1_000)];
-    ask(
-        store,
-        StoreRequest::KeepChanges(Retention {
-            now_us,
-            tables,
-            begins: false,
-        }),
-    );
+    ask(store, StoreRequest::KeepChanges(Retention { now_us, tables, begins: false }));
 }
 
 impl Node {
     pub fn new(node: usize, disks: u64, now_us: u64, place: Place) -> Self {
         let store = MemoryStore::new(1 + node as u64 + disks * NODES as u64);
         keep(&store, now_us);
-        Node {
-            place,
-            disks,
-            stored: Stored::of(&store),
-        }
+        Node { place, disks, stored: Stored::of(&store) }
     }
 
     pub fn store(&self) -> MemoryStore {
@@ -148,16 +133,9 @@ impl Node {
     }
 
     pub fn take(&mut self, set: SiblingSet) {
-        let mutation = Mutation::Sync {
-            set,
-            max_actors: usize::MAX,
-        };
-        let request = StoreRequest::Update {
-            partition: PARTITION,
-            key: key(),
-            mutation,
-            hints: Vec::new(),
-        };
+        let mutation = Mutation::Sync { set, max_actors: usize::MAX };
+        let request =
+            StoreRequest::Update { partition: PARTITION, key: key(), mutation, hints: Vec::new() };
         self.change(|store| drop(ask(store, request)));
     }
 
@@ -173,10 +151,7 @@ impl Node {
 
 /// Notes at which places of their logs two owners were alike.
 pub fn note(node: &mut Node, mine: (u64, u64), theirs: (u64, u64)) {
-    let reached = |(log, sequence)| LogReached {
-        log,
-        sequences: vec![sequence],
-    };
+    let reached = |(log, sequence)| LogReached { log, sequences: vec![sequence] };
     let (mine, theirs) = (reached(mine), reached(theirs));
     let of = [(PARTITION, CLASS)].into_iter();
     let request = StoreRequest::NoteAgreed {

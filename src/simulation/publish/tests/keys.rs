@@ -55,10 +55,9 @@ fn play_keys(seed: u64) -> Option<String> {
         let number = below(6) as u8;
         let known = machine.catalog().key(id(number));
         let change = match known.filter(|known| !known.is_revoked) {
-            Some(_) if below(3) == 0 => CatalogChange::RevokeKeys {
-                ids: [id(number)].into(),
-                keeps_made: false,
-            },
+            Some(_) if below(3) == 0 => {
+                CatalogChange::RevokeKeys { ids: [id(number)].into(), keeps_made: false }
+            }
             seen => CatalogChange::SetKey {
                 id: id(number),
                 key: key(number, round),
@@ -71,15 +70,11 @@ fn play_keys(seed: u64) -> Option<String> {
             revoked.insert(number);
             let forgotten = |node: &usize| {
                 let catalog = on_disk(&world, *node);
-                catalog
-                    .key(id(number))
-                    .is_none_or(|known| !known.is_revoked)
+                catalog.key(id(number)).is_none_or(|known| !known.is_revoked)
             };
             let lack = (0..nodes).filter(forgotten).count();
             if lack > nodes / 2 {
-                return Some(format!(
-                    "k{number} is revoked, and {lack} of {nodes} do not know"
-                ));
+                return Some(format!("k{number} is revoked, and {lack} of {nodes} do not know"));
             }
         }
     }
@@ -111,11 +106,7 @@ fn a_revoked_key_opens_nothing_again_whoever_was_cut_off() {
 #[test]
 fn those_that_cannot_hear_are_named() {
     let mut world = world_of(4, 3, 0, false);
-    let make = |number| CatalogChange::SetKey {
-        id: id(number),
-        key: key(number, 0),
-        seen: None,
-    };
+    let make = |number| CatalogChange::SetKey { id: id(number), key: key(number, 0), seen: None };
     let unconfirmed = |world: &mut World, change: &CatalogChange| {
         let Some(Ok(applied)) = outcome(world, 0, change) else {
             panic!("{change:?} was not taken");
@@ -125,10 +116,7 @@ fn those_that_cannot_hear_are_named() {
     assert_eq!(unconfirmed(&mut world, &make(1)), 0);
     cut_off(&mut world, &[2]);
     assert_eq!(unconfirmed(&mut world, &make(2)), 1);
-    let revoke = CatalogChange::RevokeKeys {
-        ids: [id(1)].into(),
-        keeps_made: false,
-    };
+    let revoke = CatalogChange::RevokeKeys { ids: [id(1)].into(), keeps_made: false };
     assert_eq!(unconfirmed(&mut world, &revoke), 1);
     let catalog = |world: &World, node| world.machine(node).expect("it is up").catalog().clone();
     // The node goes on with what it knows, and hears of the rest later.

@@ -115,10 +115,7 @@ mod tests {
     use crate::sqlite::{Options, SqliteStore, records};
 
     fn open(dir: &Path, incarnation: u64) -> std::sync::Arc<SqliteStore> {
-        let options = Options {
-            files: Some(3),
-            ..Options::new(dir, incarnation)
-        };
+        let options = Options { files: Some(3), ..Options::new(dir, incarnation) };
         SqliteStore::open(options).expect("it opens")
     }
 
@@ -128,11 +125,7 @@ mod tests {
         let mut folders = Vec::new();
         for incarnation in [7, 8] {
             let store = open(dir.path(), incarnation);
-            assert_eq!(
-                store.incarnation(),
-                incarnation,
-                "a new one takes its place"
-            );
+            assert_eq!(store.incarnation(), incarnation, "a new one takes its place");
             assert!(!store.was_replaced());
             store.close();
             folders.push(set_aside(dir.path(), "old").expect("it goes"));

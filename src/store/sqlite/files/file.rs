@@ -205,9 +205,7 @@ pub fn open_writer(path: &Path, max_bytes: Option<u64>) -> Result<(Database, Kin
         .map_err(sqlite)?;
     if let Some(max_bytes) = max_bytes {
         let pages = (max_bytes / PAGE_BYTES).max(1);
-        connection
-            .execute_batch(&format!("PRAGMA max_page_count = {pages}"))
-            .map_err(sqlite)?;
+        connection.execute_batch(&format!("PRAGMA max_page_count = {pages}")).map_err(sqlite)?;
     }
     if let Kind::Older = kind {
         migrate(&connection, path).map_err(sqlite)?;
@@ -253,9 +251,7 @@ fn set_up(connection: &Connection) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
     // Each statement keeps one plan. Otherwise SQLite would compile a join anew whenever other
     // values are bound to it, which costs more than the join.
-    connection
-        .set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true)
-        .map(drop)
+    connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
 }
 
 fn kind(connection: &Connection, path: &Path) -> Result<Kind, OpenError> {
@@ -274,9 +270,7 @@ fn kind(connection: &Connection, path: &Path) -> Result<Kind, OpenError> {
         APPLICATION_ID if version < SCHEMA_VERSION => Ok(Kind::Older),
         APPLICATION_ID => Ok(Kind::Ours),
         0 if number("SELECT count(*) FROM sqlite_schema")? == 0 => Ok(Kind::Empty),
-        _ => Err(OpenError::NotOurs {
-            path: path.to_owned(),
-        }),
+        _ => Err(OpenError::NotOurs { path: path.to_owned() }),
     }
 }
 
@@ -335,9 +329,7 @@ pub fn set_durability(connection: &Connection, durability: Durability) -> rusqli
 /// Reads a number from the table `store`.
 pub fn number(connection: &Connection, name: &str) -> rusqlite::Result<Option<u64>> {
     connection
-        .query_row("SELECT number FROM store WHERE name = ?1", [name], |row| {
-            row.get::<_, i64>(0)
-        })
+        .query_row("SELECT number FROM store WHERE name = ?1", [name], |row| row.get::<_, i64>(0))
         .optional()
         .map(|number| number.map(i64::cast_unsigned))
 }
@@ -362,16 +354,11 @@ pub struct Checkpoint {
 /// Moves the log's pages into the database file. With `cut` it waits for readers and empties the
 /// log, too.
 pub fn checkpoint(connection: &Connection, cut: bool) -> rusqlite::Result<Checkpoint> {
-    let sql = if cut {
-        "PRAGMA wal_checkpoint(TRUNCATE)"
-    } else {
-        "PRAGMA wal_checkpoint(PASSIVE)"
-    };
+    let sql =
+        if cut { "PRAGMA wal_checkpoint(TRUNCATE)" } else { "PRAGMA wal_checkpoint(PASSIVE)" };
     connection.query_row(sql, [], |row| {
         let (logged, moved): (i64, i64) = (row.get(1)?, row.get(2)?);
-        Ok(Checkpoint {
-            left_pages: (logged - moved).max(0).cast_unsigned(),
-        })
+        Ok(Checkpoint { left_pages: (logged - moved).max(0).cast_unsigned() })
     })
 }
 
@@ -414,9 +401,6 @@ pub fn meaning(error: &rusqlite::Error) -> StoreError {
 /// memory may then be lost, although a second sync would succeed.
 pub fn is_failed_sync(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
-        matches!(
-            error.extended_code,
-            ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC
-        )
+        matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)
     })
 }

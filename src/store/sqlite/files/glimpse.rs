@@ -64,11 +64,7 @@ fn read(dir: &Path, path: &Path, alone: bool) -> rusqlite::Result<BTreeMap<Strin
         let connection = Connection::open_with_flags(path, flags)?;
         // The latest commits are in the log, which stays as it is.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
-        connection.busy_timeout(if alone {
-            Duration::ZERO
-        } else {
-            file::BUSY_TIMEOUT
-        })?;
+        connection.busy_timeout(if alone { Duration::ZERO } else { file::BUSY_TIMEOUT })?;
         if alone {
             // In this mode SQLite keeps the index of the log in memory, and makes no file for it.
             connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;

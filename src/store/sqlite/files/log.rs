@@ -33,11 +33,8 @@ fn word(bytes: &[u8], at: usize) -> u32 {
 fn add(mut sums: Sums, bytes: &[u8], big_endian: bool) -> Sums {
     for pair in bytes.chunks_exact(8) {
         let (first, second) = (word(pair, 0), word(pair, 4));
-        let (first, second) = if big_endian {
-            (first, second)
-        } else {
-            (first.swap_bytes(), second.swap_bytes())
-        };
+        let (first, second) =
+            if big_endian { (first, second) } else { (first.swap_bytes(), second.swap_bytes()) };
         sums.0 = sums.0.wrapping_add(first).wrapping_add(sums.1);
         sums.1 = sums.1.wrapping_add(second).wrapping_add(sums.0);
     }
@@ -128,15 +125,12 @@ mod tests {
         // An earlier round of the log, so that old frames follow the new ones.
         let insert = |count| {
             for _ in 0..count {
-                connection
-                    .execute("INSERT INTO t VALUES(zeroblob(5000))", [])
-                    .expect("inserts");
+                connection.execute("INSERT INTO t VALUES(zeroblob(5000))", []).expect("inserts");
             }
         };
         insert(20);
-        let moved = connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |row| {
-            row.get::<_, i64>(0)
-        });
+        let moved =
+            connection.query_row("PRAGMA wal_checkpoint(RESTART)", [], |row| row.get::<_, i64>(0));
         assert_eq!(moved, Ok(0));
         insert(4);
         let log = std::fs::read(dir.path().join("a.db-wal")).expect("reads");
@@ -150,9 +144,7 @@ mod tests {
     /// Where the frames of the present round end.
     fn ours(log: &[u8]) -> usize {
         let frames = log[HEADER_BYTES..].chunks_exact(FRAME_BYTES);
-        frames
-            .take_while(|frame| frame[8..16] == log[16..24])
-            .count()
+        frames.take_while(|frame| frame[8..16] == log[16..24]).count()
     }
 
     #[test]

@@ -103,20 +103,13 @@ pub enum OpenError {
     #[error("{path} is in use by another process")]
     InUse { path: PathBuf },
     #[error("{path}: {source}{}", advice(source))]
-    Sqlite {
-        path: PathBuf,
-        source: rusqlite::Error,
-    },
+    Sqlite { path: PathBuf, source: rusqlite::Error },
     #[error("{path} is a database of something else")]
     NotOurs { path: PathBuf },
     #[error(
         "{path} was written by a later release (schema {found}; this one knows {known}); start that release"
     )]
-    Newer {
-        path: PathBuf,
-        found: i64,
-        known: i64,
-    },
+    Newer { path: PathBuf, found: i64, known: i64 },
     #[error(
         "{path} is missing, and with it the items that it held: mount or restore it. If it is \
          lost, make an empty file {mark}, and it is begun anew for the peers to fill"
@@ -147,17 +140,11 @@ fn advice(error: &rusqlite::Error) -> &'static str {
 
 impl OpenError {
     pub fn sqlite(path: &Path, source: rusqlite::Error) -> Self {
-        OpenError::Sqlite {
-            path: path.to_owned(),
-            source,
-        }
+        OpenError::Sqlite { path: path.to_owned(), source }
     }
 
     pub fn io(path: &Path, source: io::Error) -> Self {
-        OpenError::Io {
-            path: path.to_owned(),
-            source,
-        }
+        OpenError::Io { path: path.to_owned(), source }
     }
 }
 
@@ -237,23 +224,16 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
         // Only file 0 has the numbers of the store as a whole.
         let numbers = if file == 0 { &numbers } else { &numbers[..3] };
         let (connection, loaded) = match found {
-            Found::Sound {
-                connection, loaded, ..
-            } => (connection, *loaded),
+            Found::Sound { connection, loaded, .. } => (connection, *loaded),
             _ => {
                 let connection = make(dir, file, options.max_file_bytes, numbers)?;
-                let bounds = Bounds {
-                    max_rows: options.max_unfiled_rows,
-                };
+                let bounds = Bounds { max_rows: options.max_unfiled_rows };
                 (connection, Loaded::nothing(bounds))
             }
         };
         // Earlier releases wrote this number into file 0 alone, so that it was lost with that file.
         let sqlite = |source| OpenError::sqlite(&file::path(dir, file), source);
-        if file::number(&connection, "files")
-            .map_err(sqlite)?
-            .is_none()
-        {
+        if file::number(&connection, "files").map_err(sqlite)?.is_none() {
             file::set_number(&connection, "files", u64::from(plan.files)).map_err(sqlite)?;
         }
         files.push((connection, loaded));
@@ -364,20 +344,13 @@ fn plan(options: &Options, found: &[Found]) -> Result<StoreFiles, OpenError> {
             .ok_or_else(foreign)?,
     };
     if options.files.is_some_and(|wanted| wanted != files) {
-        tracing::warn!(
-            files,
-            "the store was made with this many files and keeps them"
-        );
+        tracing::warn!(files, "the store was made with this many files and keeps them");
     }
     let state = match file {
         0 => number("state")?.ok_or_else(foreign)?,
         _ => state::OPEN_COMMIT,
     };
-    Ok(StoreFiles {
-        store,
-        files,
-        state,
-    })
+    Ok(StoreFiles { store, files, state })
 }
 
 /// Checks that every sound file belongs to this store and has the name that its number asks for.

@@ -119,17 +119,11 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
                 return Ok(Err(damage));
             }
         }
-        let bounds = Bounds {
-            max_rows: options.max_unfiled_rows,
-        };
+        let bounds = Bounds { max_rows: options.max_unfiled_rows };
         unfiled::load(&connection, bounds)
     };
     match look() {
-        Ok(Ok(loaded)) => Ok(Found::Sound {
-            connection,
-            lost,
-            loaded: Box::new(loaded),
-        }),
+        Ok(Ok(loaded)) => Ok(Found::Sound { connection, lost, loaded: Box::new(loaded) }),
         Ok(Err(damage)) => Ok(Found::Damaged(damage)),
         Err(error) if is_damage(&error) => Ok(Found::Damaged(error.to_string())),
         Err(error) => Err(OpenError::sqlite(&path, error)),
@@ -138,9 +132,8 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
 
 /// The first fault in the pages or tables, or between the index and the rows.
 fn check(connection: &Connection) -> rusqlite::Result<Option<String>> {
-    let first = connection.query_row("PRAGMA integrity_check(1)", [], |row| {
-        row.get::<_, String>(0)
-    })?;
+    let first =
+        connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))?;
     if first != "ok" {
         return Ok(Some(first));
     }
@@ -151,9 +144,7 @@ fn check(connection: &Connection) -> rusqlite::Result<Option<String>> {
         )?
         .exists([])?;
     if led_astray {
-        return Ok(Some(
-            "the index leads to a row that is not the item's".into(),
-        ));
+        return Ok(Some("the index leads to a row that is not the item's".into()));
     }
     let filed_below = file::number(connection, FILED_BELOW)?.unwrap_or(1);
     let is_lacking = connection

@@ -58,10 +58,7 @@ impl Suspicion {
 
 /// Whether the error says that the file itself is damaged, and not only that it could not be read.
 pub fn is_damage(error: &rusqlite::Error) -> bool {
-    matches!(
-        error.sqlite_error_code(),
-        Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase)
-    )
+    matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
 }
 
 impl Shared {
@@ -74,11 +71,7 @@ impl Shared {
         if !damage.is_newer() {
             self.note_damage(partition, key, damage);
         } else if self.suspicion.meets_first(partition, key) {
-            tracing::warn!(
-                partition = partition.0,
-                ?key,
-                "a stored row is not read: {damage}"
-            );
+            tracing::warn!(partition = partition.0, ?key, "a stored row is not read: {damage}");
         }
     }
 

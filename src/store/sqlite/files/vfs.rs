@@ -66,14 +66,7 @@ impl Layer {
         open: OpenFile,
         replace: fn(&mut ffi::sqlite3_io_methods),
     ) -> Self {
-        Layer {
-            name,
-            kind,
-            open,
-            replace,
-            usual: OnceLock::new(),
-            methods: OnceLock::new(),
-        }
+        Layer { name, kind, open, replace, usual: OnceLock::new(), methods: OnceLock::new() }
     }
 
     /// Opens a connection that uses this layer, or the usual one where this one is not available.
@@ -118,8 +111,7 @@ impl Layer {
     /// The usual layer's methods.
     fn usual(&self) -> &'static ffi::sqlite3_io_methods {
         let made = self.methods.get().and_then(Option::as_ref);
-        made.expect("a file of this layer has its methods by them")
-            .usual
+        made.expect("a file of this layer has its methods by them").usual
     }
 
     /// The layer's methods, for files that usually have these methods.

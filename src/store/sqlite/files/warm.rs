@@ -31,10 +31,8 @@ pub fn read_ahead(dir: &Path, files: u32, store: Weak<Shared>) {
     let Ok(opened) = opened.collect::<Result<Vec<Held>, _>>() else {
         return;
     };
-    let lengths = opened
-        .iter()
-        .map(|file| file.metadata().map_or(0, |metadata| metadata.len()))
-        .collect();
+    let lengths =
+        opened.iter().map(|file| file.metadata().map_or(0, |metadata| metadata.len())).collect();
     let pieces = pieces(lengths);
     if pieces.len() <= opened.len() {
         return;
@@ -55,10 +53,7 @@ pub fn read_ahead(dir: &Path, files: u32, store: Weak<Shared>) {
 
 /// The pieces in the order in which they are read: each with its file and offset.
 fn pieces(lengths: Vec<u64>) -> Vec<(usize, u64)> {
-    let mut left: Vec<u64> = lengths
-        .iter()
-        .map(|bytes| bytes.div_ceil(PIECE_BYTES))
-        .collect();
+    let mut left: Vec<u64> = lengths.iter().map(|bytes| bytes.div_ceil(PIECE_BYTES)).collect();
     let mut pieces = Vec::new();
     while left.iter().any(|left| *left > 0) {
         for (file, left) in left.iter_mut().enumerate().filter(|(_, left)| **left > 0) {
@@ -95,14 +90,7 @@ mod tests {
         let piece = PIECE_BYTES;
         assert_eq!(
             pieces(vec![2 * piece, 0, 3 * piece + 5]),
-            [
-                (0, piece),
-                (2, 3 * piece),
-                (0, 0),
-                (2, 2 * piece),
-                (2, piece),
-                (2, 0)
-            ]
+            [(0, piece), (2, 3 * piece), (0, 0), (2, 2 * piece), (2, piece), (2, 0)]
         );
         let large = pieces(vec![1 << 40, 1 << 40]);
         assert_eq!(large.len() as u64 * piece, MAX_BYTES);

@@ -40,15 +40,7 @@ impl<'r> Follower<'r> {
         ask: &'r Ask,
         class: Class,
     ) -> Self {
-        Follower {
-            connections,
-            shared,
-            ask,
-            class,
-            rows: Vec::new(),
-            bytes: 0,
-            seen: 0,
-        }
+        Follower { connections, shared, ask, class, rows: Vec::new(), bytes: 0, seen: 0 }
     }
 
     /// The changes, up to about this many bytes; none when the changes after the place are no
@@ -79,11 +71,7 @@ impl<'r> Follower<'r> {
             }
             *place = (*place).max(heads[file as usize]);
         }
-        Ok(Some(Stretch {
-            rows: self.rows,
-            reached: Reached { log, after },
-            done,
-        }))
+        Ok(Some(Stretch { rows: self.rows, reached: Reached { log, after }, done }))
     }
 
     /// The number after which to begin in a file; none if some of the changes since then are not
@@ -142,15 +130,9 @@ impl<'r> Follower<'r> {
                  WHERE partition = ?1 AND class = ?2 AND log = ?3 AND theirs <= ?4
                  ORDER BY theirs DESC LIMIT 1",
             )?
-            .query_row(
-                (
-                    partition.0,
-                    self.class,
-                    log.cast_signed(),
-                    place.cast_signed(),
-                ),
-                |row| row.get::<_, i64>(0),
-            )
+            .query_row((partition.0, self.class, log.cast_signed(), place.cast_signed()), |row| {
+                row.get::<_, i64>(0)
+            })
             .optional()?;
         Ok(noted.map(i64::cast_unsigned))
     }

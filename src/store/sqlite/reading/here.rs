@@ -60,11 +60,8 @@ impl Pace {
     /// Notes how long a read took here.
     fn note(&self, took_us: u64) {
         let strain = self.strain.load(Ordering::Relaxed);
-        let strain = if took_us > SLOW_US {
-            strain + STRAIN_OF_SLOW
-        } else {
-            strain.saturating_sub(1)
-        };
+        let strain =
+            if took_us > SLOW_US { strain + STRAIN_OF_SLOW } else { strain.saturating_sub(1) };
         if strain < MAX_STRAIN {
             self.strain.store(strain, Ordering::Relaxed);
         } else {
@@ -242,9 +239,7 @@ impl Here {
 
     /// Ends all snapshots of this file, and lets none be kept until the next [`Here::flow`].
     pub fn ebb(&self, file: u32) {
-        self.tides[file as usize]
-            .is_ebbing
-            .store(true, Ordering::SeqCst);
+        self.tides[file as usize].is_ebbing.store(true, Ordering::SeqCst);
         self.let_go(file, |_| true);
     }
 
@@ -258,10 +253,7 @@ impl Here {
     fn let_go(&self, file: u32, which: impl Fn(u64) -> bool) {
         for bench in &self.benches {
             let mut seats = bench.lock().unwrap_or_else(PoisonError::into_inner);
-            let Some(seat) = seats
-                .as_mut()
-                .and_then(|seats| seats.get_mut(file as usize))
-            else {
+            let Some(seat) = seats.as_mut().and_then(|seats| seats.get_mut(file as usize)) else {
                 continue;
             };
             if !seat.held_at.is_some_and(&which) {

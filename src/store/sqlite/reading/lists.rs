@@ -81,11 +81,7 @@ impl Walk<'_> {
         // Each item is read as it is now: one that has changed again by then comes later.
         drop(snapshot);
         let applied = Version(state.applied.0 + state.offset);
-        let mut told = Followed {
-            changes: Vec::new(),
-            reached: after,
-            done: is_whole,
-        };
+        let mut told = Followed { changes: Vec::new(), reached: after, done: is_whole };
         let last: BTreeMap<&ItemKey, Version> =
             noted.iter().map(|note| (&note.key, note.at)).collect();
         let mut size = 0;
@@ -117,9 +113,7 @@ impl Walk<'_> {
     fn left(&self, note: &Note) -> Result<Option<Changed>, StoreError> {
         let place = self.unfiled().place(self.partition, &note.key);
         let item = (self.partition, &note.key, place);
-        let item = self
-            .shared
-            .read_row(self.connection, item, bytes::decode_item)?;
+        let item = self.shared.read_row(self.connection, item, bytes::decode_item)?;
         let left = match (note.fate, item) {
             (Fate::Lives(version), Some(item)) if item.version == version => {
                 Left::Item(Box::new(item))
@@ -128,11 +122,6 @@ impl Walk<'_> {
             (Fate::Ended, None) => Left::Ended,
             _ => return Ok(None),
         };
-        Ok(Some(Changed {
-            key: note.key.clone(),
-            at: note.at,
-            at_us: note.at_us,
-            left,
-        }))
+        Ok(Some(Changed { key: note.key.clone(), at: note.at, at_us: note.at_us, left }))
     }
 }

@@ -179,12 +179,7 @@ impl Reader {
     fn answer(&self, query: Query, share: bool, open: &mut [Option<u64>]) {
         let mut begin = |file: usize| self.begin(file, share, open);
         match query {
-            Query::Read {
-                partition,
-                key,
-                part,
-                answer,
-            } => {
+            Query::Read { partition, key, part, answer } => {
                 let file = file_of(partition, self.connections.len()) as usize;
                 let connection = &self.connections[file];
                 let place = self.shared.unfiled[file].place(partition, &key);
@@ -192,34 +187,20 @@ impl Reader {
                 let reply = begin(file).and_then(|()| self.shared.read(connection, item, part));
                 answer.give(reply);
             }
-            Query::Strict {
-                group,
-                key,
-                name,
-                answer,
-            } => {
+            Query::Strict { group, key, name, answer } => {
                 let place = self.shared.unfiled[0].place(group, &key);
                 let item = (group, &key, place);
                 let connection = &self.connections[0];
                 answer
                     .give(begin(0).and_then(|()| self.shared.read_strict(connection, item, name)));
             }
-            Query::Survey {
-                partition,
-                survey,
-                answer,
-            } => {
+            Query::Survey { partition, survey, answer } => {
                 let file = file_of(partition, self.connections.len()) as usize;
                 // A survey takes a snapshot of its own.
                 end_snapshot(&self.connections[file], &mut open[file]);
                 answer.give(self.survey(file, partition, &survey));
             }
-            Query::Changes {
-                ask,
-                class,
-                max_bytes,
-                answer,
-            } => {
+            Query::Changes { ask, class, max_bytes, answer } => {
                 // This query takes snapshots of its own.
                 for (connection, open) in self.connections.iter().zip(open) {
                     end_snapshot(connection, open);
@@ -227,11 +208,9 @@ impl Reader {
                 let found = Follower::new(&self.connections, &self.shared, &ask, class);
                 answer.give(found.read(max_bytes).map(StoreReply::Changes));
             }
-            Query::Hints {
-                target,
-                limit,
-                answer,
-            } => answer.give(self.hints(target, limit).map(StoreReply::Hints)),
+            Query::Hints { target, limit, answer } => {
+                answer.give(self.hints(target, limit).map(StoreReply::Hints))
+            }
             Query::CountHints { answer } => {
                 answer.give(self.count_hints().map(StoreReply::HintCounts));
             }
@@ -262,23 +241,16 @@ impl Reader {
         let walk = || -> rusqlite::Result<Stored> {
             let mut walk = Walk::new(connection, &self.shared, partition)?;
             let reply = match survey {
-                Survey::Leaves {
-                    buckets,
-                    width,
-                    limit,
-                } => walk.leaves(buckets, *width, *limit),
+                Survey::Leaves { buckets, width, limit } => walk.leaves(buckets, *width, *limit),
                 Survey::ReadMany { keys, max_bytes } => walk.read_many(keys, *max_bytes),
                 Survey::Scan(scan) => return walk.scan(scan),
                 Survey::Page { from, max_bytes } => return walk.page(from, *max_bytes),
                 Survey::Keys { limit } => walk.keys(*limit),
                 Survey::Damaged { after } => walk.damaged(after.as_ref()),
                 Survey::List(listing) => return walk.list(listing),
-                Survey::Changes {
-                    table,
-                    after,
-                    limit,
-                    max_bytes,
-                } => return walk.changes((*table, *after), (*limit, *max_bytes)),
+                Survey::Changes { table, after, limit, max_bytes } => {
+                    return walk.changes((*table, *after), (*limit, *max_bytes));
+                }
             };
             reply.map(Ok)
         };
@@ -308,16 +280,9 @@ impl Reader {
         // Each hint gets a snapshot of its own, which is taken after this.
         let place = self.shared.unfiled[file].place(partition, &key);
         let item = (partition, &key, place);
-        let read = self
-            .shared
-            .read_row(&self.connections[file], item, row::decode);
+        let read = self.shared.read_row(&self.connections[file], item, row::decode);
         match read {
-            Ok(row) => Some(Hint {
-                id,
-                partition,
-                key,
-                row,
-            }),
+            Ok(row) => Some(Hint { id, partition, key, row }),
             Err(error) => {
                 tracing::error!(%error, ?id, "a hint is passed over");
                 None
@@ -363,11 +328,7 @@ impl Reader {
             let (sequence, item) = named(found).map_err(in_file(file))?;
             after[file as usize] = sequence;
             if let Some((partition, key)) = item {
-                noted.push(Noted {
-                    id: HintId { file, sequence },
-                    partition,
-                    key,
-                });
+                noted.push(Noted { id: HintId { file, sequence }, partition, key });
             } else {
                 self.shared.count_damage();
                 tracing::error!(file, sequence, "a hint names no item; it is passed over");
@@ -418,12 +379,10 @@ impl Shared {
         part: Part,
     ) -> Result<StoreReply, StoreError> {
         match part {
-            Part::Whole => self
-                .read_row(connection, item, row::decode_with_state)
-                .map(StoreReply::Row),
-            Part::State => self
-                .read_row(connection, item, row::state)
-                .map(StoreReply::State),
+            Part::Whole => {
+                self.read_row(connection, item, row::decode_with_state).map(StoreReply::Row)
+            }
+            Part::State => self.read_row(connection, item, row::state).map(StoreReply::State),
             Part::For { once, brief } => self.read_for(connection, item, once, brief),
         }
     }
@@ -431,10 +390,7 @@ impl Shared {
     /// Which part of an item to read for an attempt of this write.
     pub fn recall(&self, partition: Partition, once: Once, brief: bool) -> Part {
         let file = file_of(partition, self.files as usize);
-        match (
-            self.older_turns[file as usize].load(Ordering::SeqCst),
-            brief,
-        ) {
+        match (self.older_turns[file as usize].load(Ordering::SeqCst), brief) {
             (0, true) => Part::State,
             (0, false) => Part::Whole,
             _ => Part::For { once, brief },
@@ -517,9 +473,7 @@ impl Shared {
 /// Ends a reading thread's snapshot, if one is open.
 fn end_snapshot(connection: &Connection, open: &mut Option<u64>) {
     if open.take().is_some() {
-        let ended = connection
-            .prepare_cached("COMMIT")
-            .and_then(|mut end| end.execute([]));
+        let ended = connection.prepare_cached("COMMIT").and_then(|mut end| end.execute([]));
         if let Err(error) = ended {
             tracing::error!(%error, "a snapshot did not end");
         }

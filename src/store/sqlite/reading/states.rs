@@ -85,10 +85,7 @@ impl Default for States {
             let lines = vec![[0; 8]; LINES];
             Mutex::new(Shard { lines, changes: 0 })
         };
-        States {
-            hasher: RandomState::default(),
-            shards: (0..SHARDS).map(shard).collect(),
-        }
+        States { hasher: RandomState::default(), shards: (0..SHARDS).map(shard).collect() }
     }
 }
 
@@ -140,10 +137,7 @@ impl States {
         let mut shard = self.shard(item);
         match shard.find(item) {
             (line, Some(way)) => Ok(state(line, way)),
-            (_, None) => Err(Unknown {
-                item,
-                changes: shard.changes,
-            }),
+            (_, None) => Err(Unknown { item, changes: shard.changes }),
         }
     }
 
@@ -207,10 +201,7 @@ mod tests {
                 Err(_) => false,
             })
             .count();
-        assert!(
-            (entries / 10 * 9..=entries).contains(&held),
-            "{held} of {entries}"
-        );
+        assert!((entries / 10 * 9..=entries).contains(&held), "{held} of {entries}");
         let last = 2 * entries as u64 - 1;
         assert!(states.get(Partition(8), &key(last)).is_err());
         states.set(partition, &key(last), None);

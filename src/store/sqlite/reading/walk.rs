@@ -78,10 +78,9 @@ fn places_of(range: &KeyRange, reverse: bool) -> (&'static str, &[u8]) {
             "SELECT id, key FROM places WHERE partition = ?1 AND key < ?2 ORDER BY key DESC",
             until,
         ),
-        (true, None) => (
-            "SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key DESC",
-            &[],
-        ),
+        (true, None) => {
+            ("SELECT id, key FROM places WHERE partition = ?1 AND key >= ?2 ORDER BY key DESC", &[])
+        }
     }
 }
 
@@ -160,10 +159,7 @@ impl<'c> Walk<'c> {
                 }
             }
             unfiled.next_if(|unfiled| unfiled.0 == key);
-            let spot = Spot {
-                id: entry.get(0)?,
-                filed: true,
-            };
+            let spot = Spot { id: entry.get(0)?, filed: true };
             if visit(self, spot, key.clone())?.is_break() {
                 return Ok(false);
             }
@@ -222,9 +218,7 @@ impl<'c> Walk<'c> {
         let named = self
             .connection
             .prepare_cached("SELECT partition = ?2 AND key = ?3 FROM items WHERE id = ?1")?
-            .query_row((id, self.partition.0, key.as_bytes()), |row| {
-                row.get::<_, bool>(0)
-            })
+            .query_row((id, self.partition.0, key.as_bytes()), |row| row.get::<_, bool>(0))
             .optional()?;
         if named == Some(false) {
             self.suspect("the index leads to the row of another item");
@@ -234,9 +228,8 @@ impl<'c> Walk<'c> {
 
     /// The leaf of a row and the row's size; none where there is no row.
     fn leaf(&mut self, spot: Spot, key: ItemKey) -> rusqlite::Result<Option<(Leaf, usize)>> {
-        let found = self.at(spot, &key, |bytes| {
-            row::skim(&key, bytes).map(|skimmed| (skimmed, bytes.len()))
-        })?;
+        let found = self
+            .at(spot, &key, |bytes| row::skim(&key, bytes).map(|skimmed| (skimmed, bytes.len())))?;
         let skimmed = match found {
             Found::Gone => return Ok(None),
             found => found.row(),
@@ -285,25 +278,17 @@ impl<'c> Walk<'c> {
         if wanted.is_empty() {
             return Ok(StoreReply::Leaves { leaves, done: true });
         }
-        let done = self.entries(
-            &KeyRange::default(),
-            false,
-            usize::MAX,
-            |walk, spot, key| {
-                if !wanted.contains(&merkle::bucket_of(&key, width)) {
-                    return Ok(ControlFlow::Continue(()));
-                }
-                if leaves.len() >= limit {
-                    return Ok(ControlFlow::Break(()));
-                }
-                let leaf = walk.leaf(spot, key)?;
-                leaves.extend(
-                    leaf.map(|(leaf, _)| leaf)
-                        .filter(|leaf| leaf.hash.is_some()),
-                );
-                Ok(ControlFlow::Continue(()))
-            },
-        )?;
+        let done = self.entries(&KeyRange::default(), false, usize::MAX, |walk, spot, key| {
+            if !wanted.contains(&merkle::bucket_of(&key, width)) {
+                return Ok(ControlFlow::Continue(()));
+            }
+            if leaves.len() >= limit {
+                return Ok(ControlFlow::Break(()));
+            }
+            let leaf = walk.leaf(spot, key)?;
+            leaves.extend(leaf.map(|(leaf, _)| leaf).filter(|leaf| leaf.hash.is_some()));
+            Ok(ControlFlow::Continue(()))
+        })?;
         Ok(StoreReply::Leaves { leaves, done })
     }
 
@@ -336,11 +321,7 @@ impl<'c> Walk<'c> {
         let mut damaged = None;
         let limit = scan.max_rows.max(1);
         // Items outside the wanted buckets do not count towards the limit.
-        let most = if scan.buckets.is_some() {
-            usize::MAX
-        } else {
-            limit
-        };
+        let most = if scan.buckets.is_some() { usize::MAX } else { limit };
         let is_wanted = |key: &ItemKey| {
             let buckets = scan.buckets.as_ref();
             buckets.is_none_or(|buckets| buckets.contain(key))
@@ -370,12 +351,7 @@ impl<'c> Walk<'c> {
                 Found::Row((state, set, until_us, value_bytes)) => {
                     bytes += value_bytes;
                     live += usize::from(until_us != Some(0));
-                    rows.push(scan::Row {
-                        key,
-                        state,
-                        set,
-                        until_us,
-                    });
+                    rows.push(scan::Row { key, state, set, until_us });
                 }
                 Found::Damaged => {
                     damaged = Some(key);
@@ -399,10 +375,8 @@ impl<'c> Walk<'c> {
         keys: &[ItemKey],
         max_bytes: usize,
     ) -> rusqlite::Result<StoreReply> {
-        let unfiled: Vec<Option<i64>> = keys
-            .iter()
-            .map(|key| self.unfiled().place(self.partition, key))
-            .collect();
+        let unfiled: Vec<Option<i64>> =
+            keys.iter().map(|key| self.unfiled().place(self.partition, key)).collect();
         let _snapshot = self.connection.unchecked_transaction()?;
         let mut place = self
             .connection

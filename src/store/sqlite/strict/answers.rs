@@ -120,9 +120,7 @@ impl Places {
 
     /// The next rows that may have answers of a group, and the row after which there may be more.
     fn rows_of(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
-        let later = self
-            .groups
-            .range((Bound::Excluded(after), Bound::Unbounded));
+        let later = self.groups.range((Bound::Excluded(after), Bound::Unbounded));
         let mut rows = Vec::new();
         for (count, (row, bits)) in (1..).zip(later) {
             if bits & bit(group) != 0 {
@@ -318,10 +316,7 @@ impl AnswerWriter {
     pub fn new(connection: &Connection) -> rusqlite::Result<Self> {
         let last: Option<i64> =
             connection.query_row("SELECT max(id) FROM answers", [], |row| row.get(0))?;
-        Ok(AnswerWriter {
-            next_row: last.unwrap_or_default() + 1,
-            ..AnswerWriter::default()
-        })
+        Ok(AnswerWriter { next_row: last.unwrap_or_default() + 1, ..AnswerWriter::default() })
     }
 
     /// Writes answers, and deletes some that are forgotten.
@@ -372,9 +367,8 @@ impl Round {
         buffer: &mut Vec<u8>,
     ) -> rusqlite::Result<bool> {
         let next = statements.next_answers.get()?;
-        let next: Option<(i64, Vec<u8>)> = next
-            .query_row([self.looked_at], |row| Ok((row.get(0)?, row.get(1)?)))
-            .optional()?;
+        let next: Option<(i64, Vec<u8>)> =
+            next.query_row([self.looked_at], |row| Ok((row.get(0)?, row.get(1)?))).optional()?;
         let Some((row, bytes)) = next else {
             return Ok(false);
         };
@@ -384,9 +378,8 @@ impl Round {
             return Ok(true);
         };
         let mut known = places.write();
-        let (kept, forgotten): (Together, Together) = together
-            .into_iter()
-            .partition(|(group, answer)| known.remembers(*group, answer));
+        let (kept, forgotten): (Together, Together) =
+            together.into_iter().partition(|(group, answer)| known.remembers(*group, answer));
         if forgotten.len() <= kept.len() {
             return Ok(true);
         }
@@ -419,10 +412,7 @@ mod tests {
     fn pages_find_each_row_of_their_group_once_and_no_other() {
         let count = 3 * PAGE_SPANS_ROWS as i64 - 1;
         let rows = (1..=count).map(|row| (row, bit(Partition(row as u32 % 4))));
-        let places = Places {
-            groups: rows.collect(),
-            ..Places::default()
-        };
+        let places = Places { groups: rows.collect(), ..Places::default() };
         let (mut found, mut next, mut pages) = (Vec::new(), Some(0), 0);
         while let Some(after) = next {
             let rows;

@@ -37,10 +37,7 @@ pub struct Reached {
 impl Reached {
     /// How far this group has come.
     pub fn of(group: &Group) -> Self {
-        Reached {
-            entry: group.state.applied,
-            offset: group.state.offset,
-        }
+        Reached { entry: group.state.applied, offset: group.state.offset }
     }
 }
 

@@ -60,9 +60,7 @@ impl StrictChange {
     /// About how many bytes the change takes in memory.
     pub fn size_bytes(&self) -> usize {
         match self {
-            StrictChange::Note {
-                founding, groups, ..
-            } => founding.len() + groups.len() * 200,
+            StrictChange::Note { founding, groups, .. } => founding.len() + groups.len() * 200,
             StrictChange::Commit { bytes, .. } => *bytes,
             StrictChange::Age(retention) => retention.tables.len() * 16,
             StrictChange::Clean => 0,
@@ -118,13 +116,7 @@ impl Groups {
         let answers = AnswerWriter::new(connection)?;
         let logs = logs::load(connection)?;
         let ends = Ends::load(connection)?;
-        Ok(logs.map(|logs| Groups {
-            logs,
-            answers,
-            ends,
-            aged: 0,
-            cleaning: Cleaning::default(),
-        }))
+        Ok(logs.map(|logs| Groups { logs, answers, ends, aged: 0, cleaning: Cleaning::default() }))
     }
 
     /// The note of a change, if the group notes those of its table.
@@ -145,9 +137,7 @@ impl Groups {
     /// Since when each group remembers requests.
     pub fn remember_since(&self) -> Vec<(Partition, u64)> {
         let groups = self.logs.groups.iter();
-        groups
-            .map(|(group, kin)| (*group, kin.group.state.forgotten_us))
-            .collect()
+        groups.map(|(group, kin)| (*group, kin.group.state.forgotten_us)).collect()
     }
 
     /// All that a node needs when it starts.
@@ -233,23 +223,13 @@ impl Applied {
         if let Err(error) = tools.groups()? {
             return Ok(Err(error));
         }
-        let Tools {
-            statements,
-            groups: Some(groups),
-            buffer,
-            ..
-        } = tools
-        else {
+        let Tools { statements, groups: Some(groups), buffer, .. } = tools else {
             unreachable!("the groups were just read");
         };
         let done = Ok(Ok(StoreReply::Strict(StrictReply::Done)));
         let (commit, bytes) = match change {
             StrictChange::Commit { commit, bytes } => (commit, *bytes),
-            StrictChange::Note {
-                founding,
-                groups: founded,
-                offset,
-            } => {
+            StrictChange::Note { founding, groups: founded, offset } => {
                 let logs = &mut groups.logs;
                 logs.found(statements.connection, founding, founded, *offset)?;
                 self.remember_since = groups.remember_since();
@@ -313,13 +293,11 @@ impl Applied {
                     self.items.insert(item, fate);
                 }
                 let answer = write.remembered().cloned();
-                self.answers
-                    .extend(answer.map(|answer| (partition, answer)));
+                self.answers.extend(answer.map(|answer| (partition, answer)));
             }
         }
         if group.state.forgotten_us != forgotten_us {
-            self.remember_since
-                .push((partition, group.state.forgotten_us));
+            self.remember_since.push((partition, group.state.forgotten_us));
         }
         if !commit.apply.is_empty() || commit.copied.is_some() {
             self.moved.push((partition, Reached::of(group)));

@@ -25,9 +25,7 @@ pub struct Ends {
 impl Ends {
     pub fn load(connection: &Connection) -> rusqlite::Result<Self> {
         let has_some = "SELECT EXISTS(SELECT 1 FROM ends)";
-        Ok(Ends {
-            has_some: connection.query_row(has_some, [], |row| row.get(0))?,
-        })
+        Ok(Ends { has_some: connection.query_row(has_some, [], |row| row.get(0))? })
     }
 
     /// The item of this row ends then, or does not end, or is gone.

@@ -89,11 +89,7 @@ pub struct Kin {
 
 impl Kin {
     fn founded(group: Group) -> Self {
-        Kin {
-            first: group.state.applied.0 + 1,
-            group,
-            ids: VecDeque::new(),
-        }
+        Kin { first: group.state.applied.0 + 1, group, ids: VecDeque::new() }
     }
 
     /// The index of the last entry.
@@ -143,10 +139,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
         Ok(loaded) => loaded,
         Err(damage) => return Ok(Err(damaged(&"what strict groups have applied", &damage))),
     };
-    let mut logs = Logs {
-        progress,
-        ..Logs::default()
-    };
+    let mut logs = Logs { progress, ..Logs::default() };
     let mut select = connection.prepare("SELECT partition, state FROM groups")?;
     let mut rows = select.query([])?;
     while let Some(row) = rows.next()? {
@@ -169,12 +162,8 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
             ended: settled.ended,
             adopted: settled.adopted,
         };
-        let kin = Kin::founded(Group {
-            vote: settled.vote,
-            state,
-            lack: settled.lack,
-            last_commit: 0,
-        });
+        let kin =
+            Kin::founded(Group { vote: settled.vote, state, lack: settled.lack, last_commit: 0 });
         logs.groups.insert(group, kin);
     }
     let mut select = connection.prepare("SELECT id, partition, place FROM log ORDER BY id")?;
@@ -195,10 +184,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
         kin.ids.push_back(id);
     }
     logs.next_id += 1;
-    let short = logs
-        .groups
-        .iter()
-        .find(|(_, kin)| kin.last() < kin.group.state.applied.0);
+    let short = logs.groups.iter().find(|(_, kin)| kin.last() < kin.group.state.applied.0);
     if let Some((group, kin)) = short {
         return Ok(Err(no_log(*group, kin.last() + 1)));
     }
@@ -281,29 +267,12 @@ impl Logs {
     ) -> rusqlite::Result<()> {
         let Group {
             vote,
-            state:
-                State {
-                    members,
-                    offset,
-                    forgotten_us,
-                    applied: _,
-                    followed,
-                    ended,
-                    adopted,
-                },
+            state: State { members, offset, forgotten_us, applied: _, followed, ended, adopted },
             lack,
             last_commit: _,
         } = self.groups[&group].group.clone();
-        let settled = Settled {
-            vote,
-            members,
-            offset,
-            forgotten_us,
-            lack,
-            followed,
-            ended,
-            adopted,
-        };
+        let settled =
+            Settled { vote, members, offset, forgotten_us, lack, followed, ended, adopted };
         encode(&group.0.to_le_bytes(), &settled, buffer);
         connection
             .prepare_cached("INSERT OR REPLACE INTO groups(partition, state) VALUES(?1, ?2)")?
@@ -314,11 +283,7 @@ impl Logs {
     /// Has all groups get the remembered answers from other members. False if some have none: then
     /// nothing changes.
     pub fn lack_answers(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
-        if self
-            .groups
-            .values()
-            .any(|kin| kin.group.state.members.voters.len() == 1)
-        {
+        if self.groups.values().any(|kin| kin.group.state.members.voters.len() == 1) {
             return Ok(false);
         }
         for kin in self.groups.values_mut() {
@@ -349,10 +314,7 @@ impl Logs {
         };
         let kept = (first.index - kin.first) as usize;
         for id in kin.ids.drain(kept..) {
-            statements
-                .connection
-                .prepare_cached("DELETE FROM log WHERE id = ?1")?
-                .execute([id])?;
+            statements.connection.prepare_cached("DELETE FROM log WHERE id = ?1")?.execute([id])?;
         }
         let insert = statements.insert_entry.get()?;
         for entry in entries {
@@ -509,11 +471,7 @@ impl Logs {
         life: u64,
     ) -> rusqlite::Result<Result<Kept, StoreError>> {
         let founding: Option<Vec<u8>> = connection
-            .query_row(
-                "SELECT bytes FROM meta WHERE name = ?1",
-                [FOUNDING],
-                |row| row.get(0),
-            )
+            .query_row("SELECT bytes FROM meta WHERE name = ?1", [FOUNDING], |row| row.get(0))
             .optional()?;
         let founding = founding.map(|bytes| decode(FOUNDING.as_bytes(), &bytes));
         let founding = match founding.transpose() {
@@ -531,10 +489,6 @@ impl Logs {
             };
             groups.push(kin.group.saved(*partition, kin.first, tail));
         }
-        Ok(Ok(Kept {
-            life,
-            founding,
-            groups,
-        }))
+        Ok(Ok(Kept { life, founding, groups }))
     }
 }

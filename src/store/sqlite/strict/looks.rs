@@ -16,7 +16,10 @@ pub enum StrictLook {
         max_bytes: usize,
     },
     /// Asks which items end next.
-    Ends { from_us: u64, limit: usize },
+    Ends {
+        from_us: u64,
+        limit: usize,
+    },
     /// Reads all that a node needs when it starts.
     Kept,
 }
@@ -30,11 +33,9 @@ impl StrictLook {
             Err(error) => return Ok(Err(error)),
         };
         match self {
-            StrictLook::Entries {
-                group,
-                from,
-                max_bytes,
-            } => groups.entries(connection, *group, *from, *max_bytes),
+            StrictLook::Entries { group, from, max_bytes } => {
+                groups.entries(connection, *group, *from, *max_bytes)
+            }
             StrictLook::Ends { from_us, limit } => {
                 let ends = ends::next(connection, *from_us, *limit)?;
                 Ok(Ok(StoreReply::Strict(StrictReply::Ends(ends))))

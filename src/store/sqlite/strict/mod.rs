@@ -135,12 +135,7 @@ fn open_in(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, Ope
 
 fn open_at(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, OpenError> {
     let store = SqliteStore::open_one(
-        Options {
-            data_dir,
-            files: Some(1),
-            durability: Durability::Commit,
-            ..options.clone()
-        },
+        Options { data_dir, files: Some(1), durability: Durability::Commit, ..options.clone() },
         Kind::Strict,
     )?;
     // The groups take care of what was lost: the store has another life.
@@ -296,10 +291,7 @@ impl Slot {
 
     /// What a node has that never had strict tables.
     fn nothing(&self) -> Kept {
-        Kept {
-            life: self.options.fresh_incarnation,
-            ..Kept::default()
-        }
+        Kept { life: self.options.fresh_incarnation, ..Kept::default() }
     }
 
     /// Makes the strict store on a thread of its own, and hands it the waiting requests.
@@ -335,10 +327,7 @@ impl Slot {
         // Only now may the directory rely on the folder, and only then may the folder hold anything.
         let (answer, answered) = mpsc::sync_channel(1);
         let done: Done = Box::new(move |reply| drop(answer.send(reply)));
-        let job = Job {
-            work: Work::Change(Change::NoteStrictTables),
-            answer: Answer(Some(done)),
-        };
+        let job = Job { work: Work::Change(Change::NoteStrictTables), answer: Answer(Some(done)) };
         if self.first.push(job, 0).is_err() {
             return Err(StoreError::Overloaded);
         }
@@ -373,27 +362,12 @@ impl Slot {
 /// The requests that read many rows of a group; others come back.
 fn survey(request: StrictRequest) -> Result<(Partition, Survey), StrictRequest> {
     Ok(match request {
-        StrictRequest::Page {
-            group,
-            from,
-            max_bytes,
-        } => (group, Survey::Page { from, max_bytes }),
+        StrictRequest::Page { group, from, max_bytes } => (group, Survey::Page { from, max_bytes }),
         StrictRequest::Keys { group, limit } => (group, Survey::Keys { limit }),
         StrictRequest::Damaged { group, after } => (group, Survey::Damaged { after }),
         StrictRequest::List { group, listing } => (group, Survey::List(listing)),
-        StrictRequest::Changes {
-            group,
-            table,
-            after,
-            limit,
-            max_bytes,
-        } => {
-            let changes = Survey::Changes {
-                table,
-                after,
-                limit,
-                max_bytes,
-            };
+        StrictRequest::Changes { group, table, after, limit, max_bytes } => {
+            let changes = Survey::Changes { table, after, limit, max_bytes };
             (group, changes)
         }
         other => return Err(other),
@@ -417,44 +391,23 @@ impl SqliteStore {
     fn take_strict(&self, request: StrictRequest, answer: Answer) {
         let request = match survey(request) {
             Ok((partition, survey)) => {
-                return self.ask(Query::Survey {
-                    partition,
-                    survey,
-                    answer,
-                });
+                return self.ask(Query::Survey { partition, survey, answer });
             }
             Err(other) => other,
         };
         let work = match request {
             StrictRequest::Read { group, key, name } => {
-                return self.ask(Query::Strict {
-                    group,
-                    key,
-                    name,
-                    answer,
-                });
+                return self.ask(Query::Strict { group, key, name, answer });
             }
-            StrictRequest::Note {
-                founding,
-                groups,
-                offset,
-            } => Work::Change(Change::Strict(StrictChange::Note {
-                founding,
-                groups,
-                offset,
-            })),
+            StrictRequest::Note { founding, groups, offset } => {
+                Work::Change(Change::Strict(StrictChange::Note { founding, groups, offset }))
+            }
             StrictRequest::Commit(commit) => {
                 Work::Change(Change::Strict(StrictChange::commit(commit)))
             }
-            StrictRequest::Entries {
-                group,
-                from,
-                max_bytes,
-            } => Work::Look(Look::Strict(StrictLook::Entries {
-                group,
-                from,
-                max_bytes,
-            })),
+            StrictRequest::Entries { group, from, max_bytes } => {
+                Work::Look(Look::Strict(StrictLook::Entries { group, from, max_bytes }))
+            }
             StrictRequest::Kept => Work::Look(Look::Strict(StrictLook::Kept)),
             StrictRequest::Clean => Work::Change(Change::Strict(StrictChange::Clean)),
             StrictRequest::Ends { from_us, limit } => {

@@ -80,12 +80,7 @@ fn read_one(row: &Row<'_>) -> rusqlite::Result<Option<Note>> {
     };
     let key = ItemKey::decode(row.get_ref(4)?.as_blob()?);
     let (at, at_us) = (Version(number(0)?), number(1)?);
-    Ok(key.map(|key| Note {
-        key,
-        at,
-        at_us,
-        fate,
-    }))
+    Ok(key.map(|key| Note { key, at, at_us, fate }))
 }
 
 /// The first notes of a table in a group after this version, and whether these are all.

@@ -32,17 +32,12 @@ fn filled() -> TempDir {
     }
     drop(send);
     assert!(receive.iter().all(|done| done));
-    let record = StoreRequest::PutMeta {
-        name: "record",
-        bytes: Bytes::from_static(b"of the node"),
-    };
+    let record =
+        StoreRequest::PutMeta { name: "record", bytes: Bytes::from_static(b"of the node") };
     ask(&*store, record).expect("keeps");
     // A change files the rows before it.
     for partition in 0..2 {
-        let change = StoreRequest::ForgetDamaged {
-            partition: Partition(partition),
-            keys: vec![],
-        };
+        let change = StoreRequest::ForgetDamaged { partition: Partition(partition), keys: vec![] };
         ask(&*store, change).expect("changes nothing");
     }
     store.close();
@@ -95,11 +90,8 @@ fn count(store: &SqliteStore, partition: u32) -> (u32, u32) {
 }
 
 fn derive(store: &SqliteStore, partition: u32) -> Result<Vec<Leaf>, StoreError> {
-    let request = StoreRequest::Derive {
-        partition: Partition(partition),
-        after: None,
-        limit: usize::MAX,
-    };
+    let request =
+        StoreRequest::Derive { partition: Partition(partition), after: None, limit: usize::MAX };
     ask(store, request).map(|reply| match reply {
         StoreReply::Leaves { leaves, done: true } => leaves,
         other => panic!("not all leaves: {other:?}"),
@@ -192,11 +184,7 @@ fn without_its_first_file_a_store_keeps_the_others() {
         let store = SqliteStore::open(Options::new(dir.path(), 8)).expect("opens");
         assert!(store.was_replaced());
         assert_eq!(store.incarnation(), 8);
-        assert_eq!(
-            store.meta("record"),
-            Ok(None),
-            "the node's records are gone"
-        );
+        assert_eq!(store.meta("record"), Ok(None), "the node's records are gone");
         assert_eq!(count(&store, 0), (0, 0));
         assert_eq!(count(&store, 1), (ITEMS, 0));
         put(&*store, 0, "new", "x");

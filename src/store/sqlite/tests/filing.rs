@@ -157,9 +157,7 @@ impl Place {
                    ORDER BY 1, 2";
         let mut statement = self.connection.prepare(sql).expect("prepares");
         let rows = statement.query_map([], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?)));
-        rows.expect("reads")
-            .map(|row| row.expect("reads"))
-            .collect()
+        rows.expect("reads").map(|row| row.expect("reads")).collect()
     }
 
     /// The keys that the index has, and those that it lacks. Every row is in one of the two lists.
@@ -170,13 +168,8 @@ impl Place {
             rows.map(|row| row.expect("reads")).collect()
         };
         let filed = keys("SELECT key FROM places ORDER BY key");
-        let unfiled = self
-            .unfiled()
-            .of(PARTITION, &KeyRange::default(), false, usize::MAX);
-        let unfiled: Vec<_> = unfiled
-            .iter()
-            .map(|row| row.0.as_bytes().to_vec())
-            .collect();
+        let unfiled = self.unfiled().of(PARTITION, &KeyRange::default(), false, usize::MAX);
+        let unfiled: Vec<_> = unfiled.iter().map(|row| row.0.as_bytes().to_vec()).collect();
         let mut all = [&filed[..], &unfiled[..]].concat();
         all.sort();
         assert_eq!(all, keys("SELECT key FROM items ORDER BY key"));
@@ -202,17 +195,12 @@ impl Place {
             state.unwrap_or(StateHash([2; 16]))
         };
         let change = match step.clone() {
-            Step::Update(k, mutation, hints) => Change::Update {
-                partition,
-                key: item(k),
-                mutation,
-                hints,
-            },
-            Step::AddHint(k, target) => Change::AddHints {
-                partition,
-                key: item(k),
-                hints: vec![target],
-            },
+            Step::Update(k, mutation, hints) => {
+                Change::Update { partition, key: item(k), mutation, hints }
+            }
+            Step::AddHint(k, target) => {
+                Change::AddHints { partition, key: item(k), hints: vec![target] }
+            }
             Step::Forget(k, same) => Change::Forget {
                 partition,
                 items: vec![(item(k), known(&item(k), same))],
@@ -223,10 +211,7 @@ impl Place {
                 let then_drop = Some(known(&item(k), same));
                 Change::DropHints(vec![(id, partition, item(k), then_drop)])
             }
-            Step::ForgetDamaged(k) => Change::ForgetDamaged {
-                partition,
-                keys: vec![item(k)],
-            },
+            Step::ForgetDamaged(k) => Change::ForgetDamaged { partition, keys: vec![item(k)] },
             Step::Rot(_) => return None,
         };
         Some(change)
@@ -235,9 +220,7 @@ impl Place {
     /// Makes these changes in one transaction, and returns the answers.
     fn transact(&mut self, changes: &[Change]) -> Vec<Result<StoreReply, StoreError>> {
         let mut tools = Tools::new(&self.connection, self.next_id, 0);
-        self.connection
-            .execute_batch("BEGIN IMMEDIATE")
-            .expect("begins");
+        self.connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
         let mut batch = Batch::new(&mut tools, &self.shared.unfiled[0]);
         let replies = changes
             .iter()
@@ -247,10 +230,7 @@ impl Place {
         self.connection.execute_batch("COMMIT").expect("commits");
         self.next_id = tools.next_id;
         if written.asked_in_vain {
-            self.unfiled()
-                .filter()
-                .learn(&self.connection)
-                .expect("reads");
+            self.unfiled().filter().learn(&self.connection).expect("reads");
         }
         written.tell(self.unfiled(), || {});
         replies

@@ -39,9 +39,8 @@ fn assert_rows(dir: &TempDir, rows: i64) {
         let (id, bytes): (i64, Vec<u8>) = (row.get(0).expect("id"), row.get(1).expect("row"));
         assert_eq!(bytes, vec![id as u8; BYTES]);
     }
-    let check: String = tool
-        .query_row("PRAGMA integrity_check", [], |row| row.get(0))
-        .expect("checks");
+    let check: String =
+        tool.query_row("PRAGMA integrity_check", [], |row| row.get(0)).expect("checks");
     assert_eq!(check, "ok");
 }
 
@@ -54,9 +53,7 @@ fn each_commit_is_in_the_log_whole_when_it_is_shown() {
     let log = file::log_path(dir.path(), 0);
     for durability in [Durability::Commit, Durability::Os] {
         file::set_durability(&connection, durability).expect("sets");
-        connection
-            .execute_batch("DELETE FROM items")
-            .expect("deletes");
+        connection.execute_batch("DELETE FROM items").expect("deletes");
         let mut there = 0;
         // One row, some rows, and more than the cache holds or may ever wait.
         for rows in [1, 2, 7, 700, 3] {
@@ -133,10 +130,7 @@ fn who_has_not_read_for_a_while_does_not_hold_up_the_log() {
     let tool = tool(&dir, 0);
     let left_pages = || file::checkpoint(&tool, false).expect("moves").left_pages;
     let look = || {
-        let request = StoreRequest::Read {
-            partition: Partition(0),
-            key: key("a"),
-        };
+        let request = StoreRequest::Read { partition: Partition(0), key: key("a") };
         assert!(store.read_now(&request).expect("is read here").is_ok());
     };
     look();
@@ -161,10 +155,7 @@ fn figures_tell_of_logs_and_of_rows_that_the_index_does_not_know() {
         put(&*store, partition, item, "x");
     }
     let figures = store.figures();
-    assert_eq!(
-        figures.unfiled_rows, 3,
-        "one in one file and two in the other"
-    );
+    assert_eq!(figures.unfiled_rows, 3, "one in one file and two in the other");
     let logs = [0, 1].map(|number| length(&file::log_path(dir.path(), number)));
     assert!(logs.iter().all(|bytes| *bytes > 0));
     assert_eq!(figures.log_bytes, logs.iter().sum::<u64>());

@@ -17,9 +17,7 @@ fn is_marked(dir: &TempDir) -> bool {
 }
 
 fn number_of(dir: &TempDir, sql: &str) -> i64 {
-    tool(dir, 0)
-        .query_row(sql, [], |row| row.get(0))
-        .expect("reads")
+    tool(dir, 0).query_row(sql, [], |row| row.get(0)).expect("reads")
 }
 
 /// A store of one file with items, some of them unfiled.
@@ -53,11 +51,7 @@ fn make_schema_1(dir: &TempDir) {
 fn a_file_of_schema_1_is_brought_to_this_one() {
     for is_empty in [false, true] {
         let dir = dir();
-        let store = if is_empty {
-            open(&dir, 1)
-        } else {
-            filled(&dir)
-        };
+        let store = if is_empty { open(&dir, 1) } else { filled(&dir) };
         store.close();
         drop(store);
         make_schema_1(&dir);
@@ -134,16 +128,9 @@ fn readers_find_what_was_answered_while_it_is_filed() {
                     }
                     at = (at + 7) % there;
                     // Mostly rows that were just written, whose places change.
-                    let number = if at % 4 == 0 {
-                        at
-                    } else {
-                        there - 1 - at % 8.min(there)
-                    };
+                    let number = if at % 4 == 0 { at } else { there - 1 - at % 8.min(there) };
                     let name = name(number);
-                    let request = StoreRequest::Read {
-                        partition: Partition(0),
-                        key: key(&name),
-                    };
+                    let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
                     let found = match reader {
                         // None while the machine is slow; then the reading threads read.
                         0 => match store.read_now(&request) {
@@ -200,11 +187,9 @@ fn once_its_keys_are_known_the_index_is_not_asked_for_new_items() {
     }
     // A lookup in the index fails from here on.
     let tool = tool(&dir, 0);
-    tool.execute_batch("ALTER TABLE places RENAME TO gone")
-        .expect("changes");
+    tool.execute_batch("ALTER TABLE places RENAME TO gone").expect("changes");
     put(&*store, 0, "after", "y");
-    tool.execute_batch("ALTER TABLE gone RENAME TO places")
-        .expect("changes");
+    tool.execute_batch("ALTER TABLE gone RENAME TO places").expect("changes");
     for number in 0..ITEMS {
         assert_eq!(values(&*store, 0, &name(number)), ["x"], "{number}");
     }
@@ -235,9 +220,7 @@ fn a_row_that_the_index_lost_is_found_when_the_file_is_checked() {
     let store = filled(&dir);
     store.close();
     drop(store);
-    tool(&dir, 0)
-        .execute("DELETE FROM places WHERE id = 77", [])
-        .expect("spoils");
+    tool(&dir, 0).execute("DELETE FROM places WHERE id = 77", []).expect("spoils");
     assert!(!open(&dir, 1).was_replaced());
     repair::mark(dir.path(), 0).expect("marks");
     assert!(open(&dir, 1).was_replaced());
@@ -249,19 +232,11 @@ fn a_row_that_is_gone_from_the_table_is_damage_and_is_mended() {
     let store = filled(&dir);
     let lost = name(77);
     let id = number_of(&dir, "SELECT id FROM items ORDER BY id LIMIT 1 OFFSET 77");
-    tool(&dir, 0)
-        .execute("DELETE FROM items WHERE id = ?1", [id])
-        .expect("spoils");
+    tool(&dir, 0).execute("DELETE FROM items WHERE id = ?1", [id]).expect("spoils");
     store.here.flow(0);
-    assert!(matches!(
-        read(&*store, 0, &lost),
-        Err(StoreError::Corrupt(_))
-    ));
+    assert!(matches!(read(&*store, 0, &lost), Err(StoreError::Corrupt(_))));
     let refused = ask(&*store, update(0, &lost, write("y", 1), vec![]));
-    assert!(
-        matches!(refused, Err(StoreError::Corrupt(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
     assert!(is_marked(&dir));
     let mend = crate::protocol::replica::Mutation::Mend {
         set: crate::suite::foreign_set(9, "x"),

@@ -146,11 +146,7 @@ fn entries_that_are_needed_stay_when_thousands_around_them_go() {
         assert!(firsts.0 == 1 && firsts.1 > 8_000, "{firsts:?}");
         let entries = |group: u32, from: u64| {
             let (group, max_bytes) = (Partition(group), usize::MAX);
-            let request = StrictRequest::Entries {
-                group,
-                from,
-                max_bytes,
-            };
+            let request = StrictRequest::Entries { group, from, max_bytes };
             match strict(&*store, request) {
                 Ok(StrictReply::Entries(entries)) => entries,
                 other => panic!("not entries: {other:?}"),
@@ -201,20 +197,14 @@ fn a_damaged_strict_log_is_named_and_nothing_of_it_is_taken_for_absent() {
     told(&store, "entry 2 of the strict group 4");
     spoil("UPDATE answers SET answers = zeroblob(length(answers))");
     let refused = look_up(&*store, 4, "a", Some(name(1)));
-    assert!(
-        matches!(refused, Err(StoreError::Corrupt(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
     assert!(look_up(&*store, 4, "a", None).is_ok());
     spoil("UPDATE groups SET state = zeroblob(length(state))");
     store.close();
     let store = open(&dir, 1);
     told(&store, "the state of the strict group 4");
     let refused = strict(&*store, StrictRequest::Commit(commit(4, &[], &log)));
-    assert!(
-        matches!(refused, Err(StoreError::Corrupt(_))),
-        "{refused:?}"
-    );
+    assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
     // Requests may have been answered that cannot be looked up.
     assert!(look_up(&*store, 4, "a", Some(name(9))).is_err());
 }
@@ -261,9 +251,8 @@ fn shared(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore>
 #[test]
 fn damaged_strict_rows_are_named_and_written_anew() {
     let dir = dir();
-    let log: Vec<_> = (1..=30)
-        .map(|index| putting(index, &format!("item {index:02}"), "value"))
-        .collect();
+    let log: Vec<_> =
+        (1..=30).map(|index| putting(index, &format!("item {index:02}"), "value")).collect();
     let store = shared(&dir, &[4], &log);
     let read = |item: &str| look_up(&*store, 4, item, None);
     let (sound, _) = read("item 07").expect("reads");
@@ -272,15 +261,9 @@ fn damaged_strict_rows_are_named_and_written_anew() {
     // Readers may keep their snapshot until the store itself changes something.
     strict(&*store, StrictRequest::Commit(commit(4, &[], &[]))).expect("commits");
     let damaged = || {
-        let look = StrictRequest::Damaged {
-            group: Partition(4),
-            after: None,
-        };
+        let look = StrictRequest::Damaged { group: Partition(4), after: None };
         match strict(&*store, look) {
-            Ok(StrictReply::Damaged {
-                keys,
-                reached: None,
-            }) => keys,
+            Ok(StrictReply::Damaged { keys, reached: None }) => keys,
             other => panic!("{other:?}"),
         }
     };
@@ -290,10 +273,7 @@ fn damaged_strict_rows_are_named_and_written_anew() {
         let name = String::from_utf8_lossy(key.as_bytes()).into_owned();
         let at = name.find("item").expect("it is one of these");
         let refused = read(&name[at..at + 7]);
-        assert!(
-            matches!(refused, Err(StoreError::Corrupt(_))),
-            "{refused:?}"
-        );
+        assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
         let mut mend = commit(4, &[], &[]);
         mend.copied = Some(Box::new(Copied {
             items: vec![(key, sound.clone().expect("it is there"))],
@@ -408,11 +388,7 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
     let pages = |store: &SqliteStore, group, max_bytes| {
         let (mut next, mut sizes) = (Some(Mark::Answers { after: 0 }), Vec::new());
         while let Some(from) = next {
-            let page = StrictRequest::Page {
-                group: Partition(group),
-                from,
-                max_bytes,
-            };
+            let page = StrictRequest::Page { group: Partition(group), from, max_bytes };
             let Ok(StrictReply::Page(page)) = strict(store, page) else {
                 panic!("not a page");
             };
@@ -441,9 +417,7 @@ fn a_deleted_strict_table_leaves_no_rows() {
     let table = key("a").table();
     // More notes and answers than one step takes.
     let names: Vec<String> = (2..2_500).map(|index| format!("item {index}")).collect();
-    let writes = (2..)
-        .zip(&names)
-        .map(|(index, name)| putting(index, name, "value"));
+    let writes = (2..).zip(&names).map(|(index, name)| putting(index, name, "value"));
     let mut log = vec![entry(1, Command::Follow(table))];
     log.extend(writes);
     for group in [0, 1] {
@@ -458,10 +432,7 @@ fn a_deleted_strict_table_leaves_no_rows() {
     };
     assert_eq!((rows("items"), rows("notes")), (2 * 2_498, 2 * 2_498));
     let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let last = [
-        dropping(2_500, &names, true),
-        entry(2_501, Command::Forget { before_us: 9_999 }),
-    ];
+    let last = [dropping(2_500, &names, true), entry(2_501, Command::Forget { before_us: 9_999 })];
     done(&*store, commit(0, &last, &last));
     clean(&*store);
     let is_there = |group: u32| {
@@ -549,14 +520,7 @@ fn how_far_each_of_many_groups_has_come_is_known_whichever_moved_on_last() {
         }
         let read = groups.iter().map(|group| {
             let (group, from, max_bytes) = (Partition(*group), Mark::State, 0);
-            match strict(
-                &*store,
-                StrictRequest::Page {
-                    group,
-                    from,
-                    max_bytes,
-                },
-            ) {
+            match strict(&*store, StrictRequest::Page { group, from, max_bytes }) {
                 Ok(StrictReply::Page(page)) => page.state.applied.0,
                 other => panic!("not a page: {other:?}"),
             }

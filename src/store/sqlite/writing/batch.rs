@@ -117,17 +117,10 @@ impl<'t, 'c> Batch<'t, 'c> {
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
         self.bytes += change.size_bytes();
         match change {
-            Change::Update {
-                partition,
-                key,
-                mutation,
-                hints,
-            } => self.update(*partition, key, mutation, hints, shared),
-            Change::AddHints {
-                partition,
-                key,
-                hints,
-            } => {
+            Change::Update { partition, key, mutation, hints } => {
+                self.update(*partition, key, mutation, hints, shared)
+            }
+            Change::AddHints { partition, key, hints } => {
                 self.add_hints(*partition, key, hints)?;
                 Ok(Ok(StoreReply::Done))
             }
@@ -139,11 +132,7 @@ impl<'t, 'c> Batch<'t, 'c> {
                 }
                 Ok(Ok(StoreReply::Dropped(gone)))
             }
-            Change::Forget {
-                partition,
-                items,
-                hints,
-            } => {
+            Change::Forget { partition, items, hints } => {
                 let mut gone = Vec::new();
                 for (key, state) in items {
                     gone.extend(self.forget(*partition, key, *state, *hints, shared)?);
@@ -173,11 +162,7 @@ impl<'t, 'c> Batch<'t, 'c> {
                 let head = logging::keep(self.tools, retention)?;
                 Ok(Ok(StoreReply::Count(head)))
             }
-            Change::NoteAgreed {
-                log,
-                period,
-                agreed,
-            } => {
+            Change::NoteAgreed { log, period, agreed } => {
                 self.other_pages += 1 + agreed.len() as u64 / 64;
                 logging::note_agreed(self.connection(), *log, *period, agreed)?;
                 Ok(Ok(StoreReply::Done))
@@ -257,12 +242,7 @@ impl<'t, 'c> Batch<'t, 'c> {
             Some((id, Ok(row))) => (Some(id), Some(row)),
             Some((id, Err(damage))) => return Ok(Err(Unreadable { id, damage })),
         };
-        Ok(Ok(vacant.insert(Held {
-            id,
-            row,
-            changed: false,
-            logged: None,
-        })))
+        Ok(Ok(vacant.insert(Held { id, row, changed: false, logged: None })))
     }
 
     /// Releases a row that was only read. A later change reads it again.
@@ -291,10 +271,7 @@ impl<'t, 'c> Batch<'t, 'c> {
         };
         // `apply` takes the row. Where it makes no new one, an unchanged row is simply read again,
         // and a changed one must be kept.
-        let wanted = held
-            .row
-            .as_ref()
-            .map(|row| older::wanted(&row.0.set, mutation));
+        let wanted = held.row.as_ref().map(|row| older::wanted(&row.0.set, mutation));
         let (held, known) = match wanted.filter(|wanted| !wanted.is_empty()) {
             None => (held, Vec::new()),
             Some(wanted) => {
@@ -365,12 +342,7 @@ impl<'t, 'c> Batch<'t, 'c> {
         let state = row.set.hash();
         self.rows.insert(
             (partition, key.clone()),
-            Held {
-                id: Some(id),
-                row: Some((row, state)),
-                changed: true,
-                logged: None,
-            },
+            Held { id: Some(id), row: Some((row, state)), changed: true, logged: None },
         );
         shared.note_mended(partition, key);
         self.add_hints(partition, key, hints)?;
@@ -396,10 +368,7 @@ impl<'t, 'c> Batch<'t, 'c> {
         let sequence = self.tools.last_change;
         held.logged = Some(sequence);
         let ends = held.row.as_ref().map(|(row, _)| row.set.ends());
-        Some(Logged {
-            sequence,
-            ends: ends.unwrap_or_default(),
-        })
+        Some(Logged { sequence, ends: ends.unwrap_or_default() })
     }
 
     fn add_hints(
@@ -438,12 +407,7 @@ impl<'t, 'c> Batch<'t, 'c> {
                 }
                 continue;
             };
-            let Tools {
-                statements,
-                buffer,
-                next_id,
-                ..
-            } = &mut *self.tools;
+            let Tools { statements, buffer, next_id, .. } = &mut *self.tools;
             row::encode(&key, row, *state, buffer);
             has_newer |= !row::is_of_first(buffer);
             pages += 1 + buffer.len() as u64 / PAGE_BYTES;
@@ -457,15 +421,9 @@ impl<'t, 'c> Batch<'t, 'c> {
             if held.id.is_none() {
                 *next_id += 1;
                 // The row may have been removed and made again.
-                self.gone
-                    .retain(|gone| (gone.0, &gone.1) != (partition, &key));
+                self.gone.retain(|gone| (gone.0, &gone.1) != (partition, &key));
                 let bytes = u32::try_from(buffer.len()).unwrap_or(u32::MAX);
-                made.push(Unfiling {
-                    partition,
-                    key,
-                    id,
-                    bytes,
-                });
+                made.push(Unfiling { partition, key, id, bytes });
             }
         }
         let strict = self.strict.write(self.tools, self.unfiled, shared)?;

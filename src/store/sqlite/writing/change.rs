@@ -55,7 +55,9 @@ pub enum Change {
         agreed: Vec<Agreed>,
     },
     /// Deletes older keys; the answer is 1 if there are more of them.
-    AgeKeys { turn: bool },
+    AgeKeys {
+        turn: bool,
+    },
     /// Sets a number of the store's own. It is synced whatever the durability, so it has a
     /// transaction of its own.
     SetNumber(&'static str, u64),
@@ -102,9 +104,7 @@ impl Change {
 
 /// About how many bytes a set's values take.
 pub fn set_bytes(set: &SiblingSet) -> usize {
-    set.siblings()
-        .map(|(_, version)| version.value.as_ref().map_or(0, Bytes::len))
-        .sum()
+    set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, Bytes::len)).sum()
 }
 
 /// What readers have to know of a transaction once it is committed.
@@ -143,15 +143,10 @@ impl Written {
 
 /// Whether the change was made, so that its hints are noted with it.
 pub fn is_taken(outcome: &Outcome) -> bool {
-    matches!(
-        outcome,
-        Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced
-    )
+    matches!(outcome, Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced)
 }
 
 /// The answer to a change whose result would not be a valid state.
 pub fn malformed_set(key: &ItemKey) -> StoreError {
-    StoreError::Corrupt(format!(
-        "{key:?}: the change makes a sibling set that is not well formed"
-    ))
+    StoreError::Corrupt(format!("{key:?}: the change makes a sibling set that is not well formed"))
 }

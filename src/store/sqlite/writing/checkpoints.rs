@@ -169,22 +169,10 @@ impl Checkpointer {
             let mut connection = file::open_mover(&path)?;
             let database = connection.held().clone();
             paced::pace(&mut connection, paced::by(database.clone()));
-            targets.push(Target {
-                connection,
-                database,
-                slot: slot.clone(),
-            });
-            checkpoints.push(Checkpoints {
-                file: number,
-                slot,
-                asked: asking.clone(),
-            });
+            targets.push(Target { connection, database, slot: slot.clone() });
+            checkpoints.push(Checkpoints { file: number, slot, asked: asking.clone() });
         }
-        let checkpointer = Checkpointer {
-            targets,
-            asked,
-            let_go,
-        };
+        let checkpointer = Checkpointer { targets, asked, let_go };
         Ok((checkpointer, checkpoints))
     }
 
@@ -350,11 +338,8 @@ mod tests {
             paced::pace(&mut target.connection, Box::new(move |_| Err(full())));
         };
         type Spoil<'a> = &'a dyn Fn(&mut Target);
-        let spoilers: [(Spoil, bool); 3] = [
-            (&of_a_reader, false),
-            (&of_a_full_disk, true),
-            (&of_nothing, true),
-        ];
+        let spoilers: [(Spoil, bool); 3] =
+            [(&of_a_reader, false), (&of_a_full_disk, true), (&of_nothing, true)];
         for (spoil, is_failed_sync) in spoilers {
             let (mut checkpointer, checkpoints) = of(&dir);
             spoil(&mut checkpointer.targets[0]);

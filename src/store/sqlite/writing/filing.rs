@@ -23,11 +23,7 @@ pub fn file(
         return Ok(Vec::new());
     };
     if !gone.is_empty() {
-        due.retain(|row| {
-            !gone
-                .iter()
-                .any(|(of, key)| *of == row.partition && *key == row.key)
-        });
+        due.retain(|row| !gone.iter().any(|(of, key)| *of == row.partition && *key == row.key));
     }
     let mut filter = unfiled.filter();
     for row in &due {
@@ -56,11 +52,7 @@ pub fn file(
     if tools.filed_since_note >= unfiled.bounds().rows_a_note() {
         // New rows of this transaction get higher ids than all others.
         let least = unfiled.least_id(&due).unwrap_or(tools.next_id);
-        file::set_number(
-            tools.statements.connection,
-            FILED_BELOW,
-            least.cast_unsigned(),
-        )?;
+        file::set_number(tools.statements.connection, FILED_BELOW, least.cast_unsigned())?;
         tools.filed_since_note = 0;
     }
     Ok(due)

@@ -218,10 +218,7 @@ mod tests {
     /// How many of two hundred thousand keys that were never filed a filter of this many keys does
     /// not rule out.
     fn let_through(keys: u32) -> usize {
-        let mut filter = Filter {
-            reading: Reading::Done,
-            ..Filter::default()
-        };
+        let mut filter = Filter { reading: Reading::Done, ..Filter::default() };
         (0..keys).for_each(|number| filter.insert(number % 256, &number.to_be_bytes()));
         let unknown = (keys..keys + 200_000).map(|number| (number % 256, number.to_be_bytes()));
         let asked_for = unknown.filter(|(of, key)| !filter.rules_out(Partition(*of), key));
@@ -262,11 +259,9 @@ mod tests {
         for rotten in READ_TOGETHER - 3..READ_TOGETHER + 3 {
             let (made, _) = index(0);
             for number in 0..1_000 {
-                made.execute("INSERT INTO places VALUES(0, ?1, 0)", [key(number)])
-                    .expect("files");
+                made.execute("INSERT INTO places VALUES(0, ?1, 0)", [key(number)]).expect("files");
             }
-            made.execute("VACUUM INTO ?1", [path.to_str().expect("text")])
-                .expect("copies");
+            made.execute("VACUUM INTO ?1", [path.to_str().expect("text")]).expect("copies");
             let mut bytes = std::fs::read(&path).expect("reads");
             // Pages keep copies of cells that have moved, too.
             let copies = bytes.windows(8).enumerate();
@@ -278,10 +273,7 @@ mod tests {
             let mut filter = Filter::default();
             let learned = (0..10).try_for_each(|_| filter.learn(&connection));
             let error = learned.expect_err("it is out of order");
-            assert_eq!(
-                error.sqlite_error_code(),
-                Some(rusqlite::ErrorCode::DatabaseCorrupt)
-            );
+            assert_eq!(error.sqlite_error_code(), Some(rusqlite::ErrorCode::DatabaseCorrupt));
             let hidden = (0..1_000).find(|number| filter.rules_out(Partition(0), &key(*number)));
             assert_eq!(hidden, None);
             drop(connection);

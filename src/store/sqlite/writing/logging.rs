@@ -157,18 +157,14 @@ fn forget_others(tools: &mut Tools<'_>) -> rusqlite::Result<()> {
     let connection = tools.statements.connection;
     let is_kept = |table: &i64| tools.kept.contains(&TableId(table.cast_unsigned()));
     let mut ended = connection.prepare_cached("SELECT DISTINCT table_id FROM turns")?;
-    let ended: Vec<i64> = ended
-        .query_map([], |row| row.get(0))?
-        .collect::<rusqlite::Result<_>>()?;
+    let ended: Vec<i64> =
+        ended.query_map([], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
     for table in ended.iter().filter(|table| !is_kept(table)) {
-        connection
-            .prepare_cached("DELETE FROM turns WHERE table_id = ?1")?
-            .execute([table])?;
+        connection.prepare_cached("DELETE FROM turns WHERE table_id = ?1")?.execute([table])?;
     }
     let mut left = tables(connection)?;
     left.retain(|table| !is_kept(table));
-    left.into_iter()
-        .try_for_each(|table| forget(tools, table, i64::MAX))
+    left.into_iter().try_for_each(|table| forget(tools, table, i64::MAX))
 }
 
 /// Since when all changes of a table are kept, in microseconds since the Unix epoch, and after
@@ -241,12 +237,7 @@ pub fn note_agreed(
     )?;
     let (log, period) = (log.cast_signed(), period.cast_signed());
     for agreed in agreed {
-        let Agreed {
-            partition,
-            class,
-            theirs,
-            mine,
-        } = agreed;
+        let Agreed { partition, class, theirs, mine } = agreed;
         let (theirs, mine) = (theirs.cast_signed(), mine.cast_signed());
         note.execute((partition.0, class, log, theirs, mine, period))?;
         thin.execute((partition.0, class, log, period, PLACES_A_TURN as i64))?;

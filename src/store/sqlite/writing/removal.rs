@@ -129,9 +129,7 @@ impl Batch<'_, '_> {
         key: &ItemKey,
     ) -> rusqlite::Result<()> {
         let connection = self.connection();
-        connection
-            .prepare_cached("DELETE FROM items WHERE id = ?1")?
-            .execute([id])?;
+        connection.prepare_cached("DELETE FROM items WHERE id = ?1")?.execute([id])?;
         connection
             .prepare_cached("DELETE FROM places WHERE partition = ?1 AND key = ?2")?
             .execute((partition.0, key.as_bytes()))?;

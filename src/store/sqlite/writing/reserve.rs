@@ -39,16 +39,12 @@ pub enum Room {
 impl Disk {
     /// The disk that holds this folder.
     pub fn new(folder: &Path) -> Self {
-        Disk {
-            folder: folder.to_owned(),
-            logged: AtomicU64::new(0),
-        }
+        Disk { folder: folder.to_owned(), logged: AtomicU64::new(0) }
     }
 
     /// Notes that the size of a writer's log has changed.
     pub fn note_logged(&self, before: u64, now: u64) {
-        self.logged
-            .fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
+        self.logged.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
 
     /// Checks how much room there is, with `inside` bytes free within the file.

@@ -31,11 +31,7 @@ pub struct Kept<'c> {
 
 impl<'c> Kept<'c> {
     fn new(connection: &'c Connection, sql: &'static str) -> Self {
-        Kept {
-            connection,
-            sql,
-            statement: None,
-        }
+        Kept { connection, sql, statement: None }
     }
 
     /// The statement, ready to run.

@@ -74,11 +74,7 @@ pub enum Work {
 
 /// A request that changes nothing, but has its place among the changes.
 pub enum Look {
-    Derive {
-        partition: Partition,
-        after: Option<ItemKey>,
-        limit: usize,
-    },
+    Derive { partition: Partition, after: Option<ItemKey>, limit: usize },
     CountHintsOf(Partition),
     Strict(StrictLook),
 }
@@ -214,11 +210,7 @@ impl<'c> Writer<'c> {
             || jobs.len() == 1
             || matches!(error, StoreError::Full | StoreError::Overloaded);
         for job in jobs.drain(..) {
-            let reply = if hopeless {
-                Err(error.clone())
-            } else {
-                self.transact_alone(&job)
-            };
+            let reply = if hopeless { Err(error.clone()) } else { self.transact_alone(&job) };
             self.note_states(&reply);
             job.answer.give(reply);
         }
@@ -427,12 +419,10 @@ impl<'c> Writer<'c> {
                 Ok(answered) => return answered,
                 Err(error) => Err(error),
             },
-            Look::Derive {
-                partition,
-                after,
-                limit,
-            } => Walk::new(self.connection, &self.post.shared, *partition)
-                .and_then(|mut walk| walk.derive(after.as_ref(), *limit)),
+            Look::Derive { partition, after, limit } => {
+                Walk::new(self.connection, &self.post.shared, *partition)
+                    .and_then(|mut walk| walk.derive(after.as_ref(), *limit))
+            }
             Look::CountHintsOf(partition) => self
                 .connection
                 .prepare_cached("SELECT count(*) FROM hints WHERE partition = ?1")
@@ -465,11 +455,7 @@ impl<'c> Writer<'c> {
     fn checkpoint_if_due(&mut self) {
         // While a reader holds the log, this is tried again after the usual number of pages, and
         // waits for the reader each time that the log has doubled.
-        let due_pages = if self.is_spent {
-            SPENT_CHECKPOINT_PAGES
-        } else {
-            CHECKPOINT_PAGES
-        };
+        let due_pages = if self.is_spent { SPENT_CHECKPOINT_PAGES } else { CHECKPOINT_PAGES };
         if self.logged_pages >= self.held_pages + due_pages {
             let cut = self.logged_pages >= FORCED_CHECKPOINT_PAGES.max(2 * self.held_pages);
             self.checkpoint(cut || self.is_spent);
@@ -513,9 +499,8 @@ impl<'c> Writer<'c> {
     /// Notes how much of the file is free. The file never gets shorter, and new rows use this space
     /// first.
     fn note_room(&self) {
-        let free = self
-            .connection
-            .pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
+        let free =
+            self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
         if let Ok(pages) = free {
             let room_bytes = &self.post.shared.room_bytes[self.post.file as usize];
             room_bytes.store(u64::from(pages) * file::PAGE_BYTES, Ordering::Relaxed);

@@ -62,8 +62,7 @@ impl State {
         let old = std::mem::replace(&mut self.items[usize::from(item)], value);
         let number = 2 * self.writes;
         self.outbox.extend(old.map(|to| (number, to, item, false)));
-        self.outbox
-            .extend(value.map(|to| (number + 1, to, item, true)));
+        self.outbox.extend(value.map(|to| (number + 1, to, item, true)));
     }
 
     fn read(&mut self) {
@@ -95,8 +94,7 @@ impl State {
         };
         pass.on_answer(Partition(sent.1 as u32), has_taken);
         let arrived = pass.end_page().unwrap_or_default();
-        self.outbox
-            .retain(|sent| !arrived.contains(&Version(sent.0)));
+        self.outbox.retain(|sent| !arrived.contains(&Version(sent.0)));
         if has_taken {
             self.arrive(sent);
         }
@@ -153,10 +151,9 @@ impl Model for Post {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::always(
-                "an empty outbox means an exact index",
-                |_, state: &State| !state.outbox.is_empty() || state.is_exact(),
-            ),
+            Property::always("an empty outbox means an exact index", |_, state: &State| {
+                !state.outbox.is_empty() || state.is_exact()
+            }),
             Property::sometimes("all arrives after all faults", |_, state: &State| {
                 state.outbox.is_empty() && state.writes == WRITES && state.faults == FAULTS
             }),
@@ -170,11 +167,9 @@ fn an_index_becomes_exact_whatever_happens_to_its_letters() {
     let checked = Post(None).checker().spawn_dfs().join();
     checked.assert_properties();
     println!("{} states", checked.unique_state_count());
-    for variant in [
-        Variant::LettersTakenAgain,
-        Variant::LetterOvertakes,
-        Variant::LetterRemovedEarly,
-    ] {
+    for variant in
+        [Variant::LettersTakenAgain, Variant::LetterOvertakes, Variant::LetterRemovedEarly]
+    {
         let checked = Post(Some(variant)).checker().spawn_dfs().join();
         let found = checked.discovery("an empty outbox means an exact index");
         assert!(found.is_some(), "{variant:?} goes unnoticed");

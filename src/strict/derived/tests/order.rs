@@ -68,12 +68,9 @@ fn kinds_of_values_have_their_order() {
         r#""é""#,
     ];
     assert!(sorted.map(field).is_sorted_by(|one, next| one < next));
-    for (one, same) in [
-        ("1", "10e-1"),
-        ("0", "-0.0"),
-        ("1.5E2", " 150 "),
-        (r#""é""#, r#""\u00e9""#),
-    ] {
+    for (one, same) in
+        [("1", "10e-1"), ("0", "-0.0"), ("1.5E2", " 150 "), (r#""é""#, r#""\u00e9""#)]
+    {
         assert_eq!(field(one), field(same));
     }
 }
@@ -89,16 +86,7 @@ fn pointers_name_members_and_elements() {
     assert_eq!(at("/0"), Ok(field("5")));
     assert!(at("/k").is_ok());
     assert_eq!(at("/l"), Err(NoField::TooLong));
-    for pointer in [
-        "",
-        "/n",
-        "/a~1b",
-        "/a~1b/~0",
-        "/a~1b/~0/01",
-        "/a~1b/~0/2",
-        "/0/0",
-        "/none",
-    ] {
+    for pointer in ["", "/n", "/a~1b", "/a~1b/~0", "/a~1b/~0/01", "/a~1b/~0/2", "/0/0", "/none"] {
         assert_eq!(at(pointer), Err(NoField::Other), "{pointer}");
     }
 }

@@ -16,11 +16,7 @@ use super::play;
 use super::world::{Plan, World, id};
 use crate::tests::seeded_tests;
 
-const FIVE: Plan = Plan {
-    nodes: 5,
-    partitions: 5,
-    ..Plan::CALM
-};
+const FIVE: Plan = Plan { nodes: 5, partitions: 5, ..Plan::CALM };
 
 /// Writes something in each partition, and waits for all answers.
 pub fn write_all(world: &mut World, node: usize) {
@@ -44,11 +40,7 @@ pub fn ask_all(world: &mut World, node: usize) -> Vec<u64> {
                     is_first: true,
                 },
             };
-            let event = Event::Client {
-                request,
-                ask: Arc::new(ask),
-                timeout_ms: 5_000,
-            };
+            let event = Event::Client { request, ask: Arc::new(ask), timeout_ms: 5_000 };
             world.step(node, event);
             request
         })
@@ -98,19 +90,12 @@ fn writes_go_on_without_two_of_five_nodes() {
     assert_eq!(logs_of(&world), [1, 1, 1, 0, 0]);
     let keeper = logs(&world, 0)[0].node.0 as usize - 1;
     let seen = look(&mut world, 4);
-    assert!(
-        seen.iter()
-            .all(|poor| poor.is_usable && poor.away == [id(2)]),
-        "{seen:?}"
-    );
+    assert!(seen.iter().all(|poor| poor.is_usable && poor.away == [id(2)]), "{seen:?}");
     assert!(seen.iter().all(|poor| poor.empty.is_empty()), "{seen:?}");
     assert_eq!(seen.len(), 3);
     write_all(&mut world, 4);
     let copy = &world.nodes[keeper].store.groups[&Partition(0)];
-    assert!(
-        copy.items.is_empty() && copy.state.applied.0 > 0,
-        "it has the log alone"
-    );
+    assert!(copy.items.is_empty() && copy.state.applied.0 > 0, "it has the log alone");
 
     world.run_until(world.now_ms + 10_000);
     let messages = world.messages;
@@ -173,10 +158,7 @@ fn a_node_that_shall_have_the_items_after_all_does_not_go_without_them() {
             groups.is_some_and(|groups| groups.is_member(Partition(0)))
         });
         world.run_until(world.now_ms + after_ms);
-        let behind = Talk::Behind {
-            applied: (99, 1),
-            keeps_log: false,
-        };
+        let behind = Talk::Behind { applied: (99, 1), keeps_log: false };
         let groups = world.nodes[keeper].groups.as_mut().expect("it runs");
         groups.with(Partition(0), |group, shell| {
             group.on_talk(shell, id(0), behind);
@@ -254,10 +236,7 @@ fn leaders(world: &World) -> Vec<Option<(usize, Term)>> {
 
 #[test]
 fn a_node_that_was_restarted_leads_its_groups_again() {
-    let plan = Plan {
-        partitions: 30,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 30, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     write_all(&mut world, 0);
     let has_its_own = |world: &World| {
@@ -283,21 +262,12 @@ fn a_node_that_was_restarted_leads_its_groups_again() {
         assert!(matches!(response, Response::Written { .. }));
         world.run_until(world.now_ms + 20_000);
     }
-    assert_eq!(
-        leaders(&world),
-        before,
-        "nobody gives anything back and forth"
-    );
+    assert_eq!(leaders(&world), before, "nobody gives anything back and forth");
 }
 
 /// Nodes are away for so long that others keep the log for them.
-const ABSENCES: Plan = Plan {
-    nodes: 5,
-    keys: 6,
-    faults_ms: 3_000,
-    broken_ms: 14_000,
-    ..Plan::ROUGH
-};
+const ABSENCES: Plan =
+    Plan { nodes: 5, keys: 6, faults_ms: 3_000, broken_ms: 14_000, ..Plan::ROUGH };
 
 fn nodes_that_are_away_for_long_make_no_answers_contradict_each_other(seeds: Range<u64>) {
     for seed in seeds {

@@ -201,17 +201,10 @@ impl World {
         }
         self.clients.requests.insert(request, client);
         // Some do not wait for long.
-        let patience_ms = if self.dice.happens(100) {
-            self.dice.below(100)
-        } else {
-            TIMEOUT_MS + 200
-        };
+        let patience_ms =
+            if self.dice.happens(100) { self.dice.below(100) } else { TIMEOUT_MS + 200 };
         self.plan_in(patience_ms, Doing::Patience(request));
-        let event = Event::Client {
-            request,
-            ask: Arc::new(ask),
-            timeout_ms: TIMEOUT_MS,
-        };
+        let event = Event::Client { request, ask: Arc::new(ask), timeout_ms: TIMEOUT_MS };
         self.step(node, event);
     }
 
@@ -219,22 +212,13 @@ impl World {
         self.tell(|| format!("response to {request}: {response:?}"));
         let Some(client) = self.clients.requests.remove(&request) else {
             let earlier = self.responses.insert(request, response);
-            assert!(
-                earlier.is_none() && request > self.clients.last,
-                "a second response"
-            );
+            assert!(earlier.is_none() && request > self.clients.last, "a second response");
             return;
         };
         let Some(mut task) = self.clients.clients[client].task.clone() else {
             return;
         };
-        let done = matches!(
-            response,
-            Response::Written {
-                verdict: Verdict::Done { .. },
-                ..
-            }
-        );
+        let done = matches!(response, Response::Written { verdict: Verdict::Done { .. }, .. });
         if !self.concerns(&task, request) || (task.request != request && !done) {
             // An answer to an earlier request, or the refusal of an earlier attempt.
             return;
@@ -258,10 +242,7 @@ impl World {
             }
             Response::Written { verdict, present } => {
                 if let Some(item) = present.filter(|_| task.attempts == 1) {
-                    let get = Task {
-                        ask: Ask::Get,
-                        ..task.clone()
-                    };
+                    let get = Task { ask: Ask::Get, ..task.clone() };
                     let item = Some((item.version, item.value));
                     self.record(client, &get, Some(Told::Item(item)));
                 }
@@ -294,9 +275,7 @@ impl World {
         }
         let ask = match task.ask.clone() {
             Ask::Get | Ask::GetStale => Asked::Get,
-            Ask::Put {
-                value, condition, ..
-            } => Asked::Put { value, condition },
+            Ask::Put { value, condition, .. } => Asked::Put { value, condition },
             Ask::Delete { condition } => Asked::Delete { condition },
             other => unreachable!("these clients do not ask for {other:?}"),
         };
@@ -385,10 +364,7 @@ impl World {
             self.clients.clients[0].task = Some(task);
             self.send_task(0);
             self.run_until(self.now_ms + 3_000);
-            assert!(
-                self.clients.clients[0].task.is_none(),
-                "a read has no answer"
-            );
+            assert!(self.clients.clients[0].task.is_none(), "a read has no answer");
         }
     }
 }

@@ -121,10 +121,7 @@ fn two_damaged_members_help_each_other() {
         assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
     }
     world.run_until(world.now_ms + 500);
-    assert!(
-        is_sound(&world, 0),
-        "one damaged row has it look for others"
-    );
+    assert!(is_sound(&world, 0), "one damaged row has it look for others");
     assert!(is_done(&ask(&mut world, 1, &put("second"), 1_000)));
 }
 
@@ -143,11 +140,7 @@ fn without_another_copy_the_client_is_told() {
 }
 
 /// Rows rot while everything else goes wrong, too.
-const ROTTEN: Plan = Plan {
-    nodes: 3,
-    rots: true,
-    ..Plan::ROUGH
-};
+const ROTTEN: Plan = Plan { nodes: 3, rots: true, ..Plan::ROUGH };
 
 fn rows_that_rot_are_never_taken_for_others(seeds: Range<u64>) {
     for seed in seeds {

@@ -27,11 +27,7 @@ const ITEMS: u64 = 6;
 const PARTITIONS: u32 = 4;
 const HISTORY: Shelf = Shelf([1; 8]);
 
-const PLAN: Plan = Plan {
-    partitions: PARTITIONS,
-    clients: 0,
-    ..Plan::ROUGH
-};
+const PLAN: Plan = Plan { partitions: PARTITIONS, clients: 0, ..Plan::ROUGH };
 
 fn index(is_within: bool) -> Index {
     Index {
@@ -48,10 +44,7 @@ pub fn derivation() -> Arc<Derivation> {
     Arc::new(Derivation {
         table: TABLE,
         revision: 1,
-        history: Some(History {
-            shelf: HISTORY,
-            for_us: 3_600_000_000,
-        }),
+        history: Some(History { shelf: HISTORY, for_us: 3_600_000_000 }),
         indexes: vec![index(false), index(true)],
     })
 }
@@ -64,11 +57,7 @@ fn part(world: &mut World, item: u64) -> Part {
         lot => Ask::Put {
             value: Bytes::from(format!(r#"{{"colour":{}}}"#, world.dice.below(5))),
             content_type: "application/json".into(),
-            ends: if lot == 1 {
-                Ends::After(300_000)
-            } else {
-                Ends::Never
-            },
+            ends: if lot == 1 { Ends::After(300_000) } else { Ends::Never },
             condition,
         },
     };
@@ -89,49 +78,23 @@ fn transaction(parts: Vec<Part>) -> Part {
 }
 
 /// Sends a request to the first node, which alone has heard what the table derives.
-fn send(
-    world: &mut World,
-    Part {
-        partition,
-        key,
-        ask,
-    }: Part,
-) -> u64 {
+fn send(world: &mut World, Part { partition, key, ask }: Part) -> u64 {
     let request = 1 + world.dice.roll() / 2;
     let attempt = Attempt {
         name: Name((u128::from(request) << 32).to_be_bytes()),
         digest: 1,
         ..Attempt::UNNAMED
     };
-    let ask = Arc::new(Request {
-        partition,
-        key,
-        ask,
-        attempt,
-    });
+    let ask = Arc::new(Request { partition, key, ask, attempt });
     world.step(0, Event::Derive(vec![derivation()]));
     let timeout_ms = 2_000;
-    world.step(
-        0,
-        Event::Client {
-            request,
-            ask,
-            timeout_ms,
-        },
-    );
+    world.step(0, Event::Client { request, ask, timeout_ms });
     request
 }
 
 fn ask(world: &mut World, partition: Partition, ask: Ask) -> Response {
     let key = ItemKey::new(TABLE, b"any", None);
-    answer(
-        world,
-        Part {
-            partition,
-            key,
-            ask,
-        },
-    )
+    answer(world, Part { partition, key, ask })
 }
 
 fn answer(world: &mut World, part: Part) -> Response {
@@ -163,19 +126,13 @@ fn list(world: &mut World, partition: Partition, range: KeyRange) -> BTreeMap<It
 fn replayed(world: &mut World, partition: Partition) -> Result<BTreeMap<ItemKey, Item>, String> {
     let (mut items, mut begin) = (BTreeMap::new(), Begin::Start);
     loop {
-        let following = Following {
-            begin,
-            limit: 7,
-            max_bytes: 10_000,
-        };
+        let following = Following { begin, limit: 7, max_bytes: 10_000 };
         let Response::Followed(page) = ask(world, partition, Ask::History(HISTORY, following))
         else {
             panic!("the history of {partition:?} cannot be read");
         };
         for changed in page.changes {
-            let Left::Item(row) = changed.left else {
-                panic!("{changed:?}")
-            };
+            let Left::Item(row) = changed.left else { panic!("{changed:?}") };
             let record = Record::read(&row.value).expect("a record");
             let before = match record.new.clone() {
                 Left::Item(item) => items.insert(record.key.clone(), *item),
@@ -197,23 +154,14 @@ type Entries = BTreeMap<(Partition, ItemKey), Option<Entry>>;
 
 fn entries(world: &mut World, index: &Index, partition: Partition) -> Entries {
     let rows = list(world, partition, index.shelf.range(TABLE)).into_iter();
-    rows.map(|(key, row)| ((partition, key), Entry::read(&row.value)))
-        .collect()
+    rows.map(|(key, row)| ((partition, key), Entry::read(&row.value))).collect()
 }
 
 /// Those that it should have for these items of a group.
 fn wanted(index: &Index, partition: Partition, items: &BTreeMap<ItemKey, Item>) -> Entries {
     let entry = |(key, item)| {
-        let entry = index
-            .key(key, item)
-            .ok()
-            .flatten()
-            .expect("it has a colour");
-        let group = if index.is_within {
-            partition
-        } else {
-            home(&entry, PARTITIONS)
-        };
+        let entry = index.key(key, item).ok().flatten().expect("it has a colour");
+        let group = if index.is_within { partition } else { home(&entry, PARTITIONS) };
         ((group, entry), Entry::read(&index.value(key, item)))
     };
     items.iter().map(entry).collect()
@@ -238,9 +186,7 @@ fn play(plan: Plan, seed: u64) -> Result<World, String> {
     for partition in (0..PARTITIONS).map(Partition) {
         let items = list(&mut world, partition, KeyRange::of_table(TABLE));
         if replayed(&mut world, partition)? != items {
-            return Err(format!(
-                "the history of {partition:?} does not end with its items"
-            ));
+            return Err(format!("the history of {partition:?} does not end with its items"));
         }
         if !list(&mut world, partition, Letter::all()).is_empty() {
             return Err(format!("{partition:?} keeps letters"));
@@ -278,18 +224,12 @@ fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
 #[test]
 #[ignore = "full tier"]
 fn a_leader_that_is_not_told_what_to_derive_is_found() {
-    assert_found(Variant::WishStaysBehind, 0..20, |seed| {
-        play(PLAN, seed).err()
-    });
+    assert_found(Variant::WishStaysBehind, 0..20, |seed| play(PLAN, seed).err());
 }
 
 #[test]
 fn an_index_within_a_partition_key_has_a_transaction_as_soon_as_it_is_answered() {
-    let plan = Plan {
-        partitions: PARTITIONS,
-        read_ms: 30,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: PARTITIONS, read_ms: 30, ..Plan::CALM };
     let (mut world, within) = (World::new(plan, 1), index(true));
     for _ in 0..40 {
         let mut parts = vec![part(&mut world, 0), part(&mut world, 1)];
@@ -297,10 +237,7 @@ fn an_index_within_a_partition_key_has_a_transaction_as_soon_as_it_is_answered()
             *ends = Ends::Never;
         }
         let told = answer(&mut world, transaction(parts));
-        assert!(
-            matches!(told, Response::Transacted { is_done: true, .. }),
-            "{told:?}"
-        );
+        assert!(matches!(told, Response::Transacted { is_done: true, .. }), "{told:?}");
         let are = entries(&mut world, &within, Partition(1));
         let items = list(&mut world, Partition(1), KeyRange::of_table(TABLE));
         assert_eq!(are, wanted(&within, Partition(1), &items));

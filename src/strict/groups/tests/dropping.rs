@@ -37,15 +37,8 @@ fn left(world: &World, table: u64) -> [(usize, usize); 3] {
 /// Three nodes with two tables, of which the first keeps its changes.
 fn filled() -> World {
     let mut world = three();
-    let follow = Ask::Follow(Following {
-        begin: Begin::Now,
-        limit: 1,
-        max_bytes: 1,
-    });
-    assert!(matches!(
-        ask(&mut world, 0, (1, 0), &follow),
-        Response::Followed(_)
-    ));
+    let follow = Ask::Follow(Following { begin: Begin::Now, limit: 1, max_bytes: 1 });
+    assert!(matches!(ask(&mut world, 0, (1, 0), &follow), Response::Followed(_)));
     for number in 0..ITEMS {
         assert!(is_done(&ask(&mut world, 0, (1, number), &put("old"))));
     }
@@ -75,9 +68,7 @@ fn a_deleted_table_takes_nothing_and_leaves_nothing() {
             &put("late"),
             &Ask::Get,
             &list,
-            &Ask::Delete {
-                condition: super::super::super::request::Condition::None,
-            },
+            &Ask::Delete { condition: super::super::super::request::Condition::None },
         ] {
             is_gone(ask(&mut world, node, (1, 7), request));
         }
@@ -93,10 +84,7 @@ fn a_deleted_table_takes_nothing_and_leaves_nothing() {
     // A table that is made again under its name has another id.
     assert_eq!(value(ask(&mut world, 2, (3, 7), &Ask::Get)), None);
     assert!(is_done(&ask(&mut world, 2, (3, 7), &put("new"))));
-    assert!(
-        is_done(&ask(&mut world, 0, (1, 0), &Ask::Drop)),
-        "once more"
-    );
+    assert!(is_done(&ask(&mut world, 0, (1, 0), &Ask::Drop)), "once more");
 
     // Whoever starts knows it, too.
     for node in 0..3 {
@@ -109,10 +97,9 @@ fn a_deleted_table_takes_nothing_and_leaves_nothing() {
         0,
         (2, 0),
         &match list {
-            Ask::List(listing) => Ask::List(Listing {
-                range: KeyRange::of_table(TableId(2)),
-                ..listing
-            }),
+            Ask::List(listing) => {
+                Ask::List(Listing { range: KeyRange::of_table(TableId(2)), ..listing })
+            }
             _ => unreachable!("it is a list"),
         },
     ) else {
@@ -126,17 +113,11 @@ fn answers_go_when_nobody_may_ask_again() {
     let mut world = filled();
     assert!(is_done(&ask(&mut world, 1, (1, 0), &Ask::Drop)));
     let answers = |world: &World| {
-        let copies = world
-            .nodes
-            .iter()
-            .flat_map(|node| node.store.groups.values());
+        let copies = world.nodes.iter().flat_map(|node| node.store.groups.values());
         copies.map(|copy| copy.answers.len()).max()
     };
     world.run_until(world.now_ms + 10 * 60_000);
-    assert!(
-        answers(&world) > Some(ITEMS as usize),
-        "they are remembered"
-    );
+    assert!(answers(&world) > Some(ITEMS as usize), "they are remembered");
     // A restart changes nothing about that.
     for node in 0..3 {
         world.crash(node);

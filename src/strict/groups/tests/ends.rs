@@ -9,17 +9,9 @@ const HOUR_MS: u64 = 3_600_000;
 
 fn lock(until: Ends) -> Ask {
     match put("mine") {
-        Ask::Put {
-            value,
-            content_type,
-            condition,
-            ..
-        } => Ask::Put {
-            value,
-            content_type,
-            condition,
-            ends: until,
-        },
+        Ask::Put { value, content_type, condition, .. } => {
+            Ask::Put { value, content_type, condition, ends: until }
+        }
         other => other,
     }
 }
@@ -32,12 +24,7 @@ fn is_there(world: &mut World, node: usize) -> bool {
 fn an_item_ends_for_everybody() {
     let mut world = three();
     let ends_us = BEGINNING_US + (world.now_ms + 1_000) * 1_000;
-    assert!(is_done(&ask(
-        &mut world,
-        1,
-        &lock(Ends::At(ends_us)),
-        1_000
-    )));
+    assert!(is_done(&ask(&mut world, 1, &lock(Ends::At(ends_us)), 1_000)));
     assert!(is_there(&mut world, 2));
     world.run_until(world.now_ms + 1_000);
     assert!(!is_there(&mut world, 2));
@@ -49,10 +36,7 @@ fn an_item_ends_for_everybody() {
 fn what_ends_is_removed_though_nobody_asks() {
     let mut world = three();
     let copies = |world: &World| -> usize {
-        let groups = world
-            .nodes
-            .iter()
-            .flat_map(|node| node.store.groups.values());
+        let groups = world.nodes.iter().flat_map(|node| node.store.groups.values());
         groups.map(|copy| copy.items.len()).sum()
     };
     for until in [Ends::After(2_000_000), Ends::After(2 * HOUR_MS * 1_000)] {
@@ -106,9 +90,6 @@ fn a_lock_may_end_late_but_never_early() {
 fn early_lock_expiry_is_found() {
     assert!(lasts());
     for variant in [Variant::EndsByWallClock, Variant::EndNotCountedAnew] {
-        assert!(
-            !sabotage::with(variant, lasts),
-            "{variant:?} goes unnoticed"
-        );
+        assert!(!sabotage::with(variant, lasts), "{variant:?} goes unnoticed");
     }
 }

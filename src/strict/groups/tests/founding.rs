@@ -39,10 +39,7 @@ struct State {
 const FIRST: u64 = 7;
 
 fn member(node: usize) -> Member {
-    Member {
-        node: id(node),
-        life: 1,
-    }
+    Member { node: id(node), life: 1 }
 }
 
 fn first_founding(nodes: &[usize]) -> Founded {
@@ -71,12 +68,7 @@ fn holding(node: usize, nodes: &[usize]) -> Holding {
 }
 
 fn means(now_us: u64, id: u64, holdings: Vec<Holding>) -> Means {
-    Means {
-        now_us,
-        now_ms: 0,
-        id,
-        holdings,
-    }
+    Means { now_us, now_ms: 0, id, holdings }
 }
 
 enum Action {
@@ -97,23 +89,12 @@ struct Layouts {
 
 impl Node {
     fn new(node: usize, disk: Option<Bytes>, layout: &[usize]) -> Self {
-        let me = Member {
-            node: id(node),
-            life: 1,
-        };
+        let me = Member { node: id(node), life: 1 };
         let mut founding = Founding::new(me, disk.as_ref()).expect("the note can be read");
         let nodes: Vec<NodeId> = layout.iter().copied().map(id).collect();
-        let wish = Wish {
-            owners: vec![(Partition(0), nodes.clone())],
-            nodes,
-            cluster: 0,
-        };
+        let wish = Wish { owners: vec![(Partition(0), nodes.clone())], nodes, cluster: 0 };
         founding.on_wish(0, wish);
-        Node {
-            founding,
-            disk,
-            notes: Vec::new(),
-        }
+        Node { founding, disk, notes: Vec::new() }
     }
 }
 
@@ -134,8 +115,7 @@ impl State {
 
     fn post(&mut self, node: usize, letters: Letters) {
         let sent = letters.into_iter();
-        self.sent
-            .extend(sent.map(|(to, message)| (id(node), to, message)));
+        self.sent.extend(sent.map(|(to, message)| (id(node), to, message)));
     }
 }
 
@@ -147,8 +127,7 @@ impl Layouts {
                 let founded = first_founding(&self.known[0]);
                 let (decided, mut letters) = (Message::Decided { founded }, Letters::new());
                 let means = means(0, 0, Vec::new());
-                node.founding
-                    .on_message(id(0), decided, means, &mut letters);
+                node.founding.on_message(id(0), decided, means, &mut letters);
                 node.disk = Some(node.founding.note());
             }
         }
@@ -158,9 +137,7 @@ impl Layouts {
     fn without_founding(&self) -> State {
         let nodes = self.known.iter().enumerate();
         State {
-            nodes: nodes
-                .map(|(node, layout)| Node::new(node, None, layout))
-                .collect(),
+            nodes: nodes.map(|(node, layout)| Node::new(node, None, layout)).collect(),
             sent: BTreeSet::new(),
             attempts: 0,
             crashes: 0,

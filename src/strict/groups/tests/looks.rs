@@ -30,12 +30,7 @@ fn without_leader(world: &World, node: usize) -> usize {
 
 fn poor(is_usable: bool, away: &[usize], empty: &[usize]) -> Poor {
     let nodes = |nodes: &[usize]| -> Vec<NodeId> { nodes.iter().copied().map(id).collect() };
-    Poor {
-        partition: Partition(0),
-        is_usable,
-        away: nodes(away),
-        empty: nodes(empty),
-    }
+    Poor { partition: Partition(0), is_usable, away: nodes(away), empty: nodes(empty) }
 }
 
 #[test]
@@ -44,11 +39,7 @@ fn who_looks_sees_which_nodes_are_missed() {
     world.run_until(world.now_ms + 10_000);
     let messages = world.messages;
     assert_eq!(look(&mut world, 1), []);
-    assert_eq!(
-        world.messages,
-        messages + 4,
-        "a question and an answer each"
-    );
+    assert_eq!(world.messages, messages + 4, "a question and an answer each");
     world.crash(0);
     // Before anybody has noticed it, and afterwards.
     for wait_ms in [0, 1_000] {
@@ -103,20 +94,13 @@ fn a_copy_counts_when_its_node_is_a_member() {
         world.crash(0);
         world.nodes[0].store = super::store::Store::new(78);
         world.start(0);
-        assert!(
-            is_done(&ask(&mut world, 1, &put("second"), 5_000)),
-            "{seed}"
-        );
+        assert!(is_done(&ask(&mut world, 1, &put("second"), 5_000)), "{seed}");
     }
 }
 
 #[test]
 fn a_node_that_does_not_hold_a_partition_sees_it_as_well() {
-    let plan = Plan {
-        nodes: 5,
-        partitions: 5,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 5, partitions: 5, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     world.run_until(3_000);
     for node in [0, 1] {

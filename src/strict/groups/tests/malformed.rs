@@ -44,29 +44,17 @@ pub struct Mutator {
 
 impl Mutator {
     fn new(seed: u64, permille: u64) -> Self {
-        Mutator {
-            dice: Dice(!seed),
-            permille,
-            pool: Vec::new(),
-            mutated: 0,
-        }
+        Mutator { dice: Dice(!seed), permille, pool: Vec::new(), mutated: 0 }
     }
 
     /// Returns the message, or a mutation of it.
     pub fn mutate(&mut self, message: Message) -> Message {
         let is_rare = !message.talk.is_empty() || !message.founding_talk.is_empty();
-        if !self
-            .dice
-            .happens(self.permille * if is_rare { 4 } else { 1 })
-        {
+        if !self.dice.happens(self.permille * if is_rare { 4 } else { 1 }) {
             return message;
         }
         let mut candidates = (0..ATTEMPTS).filter_map(|_| {
-            if self.dice.happens(200) {
-                self.graft(&message)
-            } else {
-                self.change_bytes(&message)
-            }
+            if self.dice.happens(200) { self.graft(&message) } else { self.change_bytes(&message) }
         });
         let mutated = candidates.find(|it| *it != message && it.is_well_formed());
         self.mutated += u64::from(mutated.is_some());
@@ -79,9 +67,7 @@ impl Mutator {
 
     /// Replaces requests and responses by those of an earlier message, and replays its other parts.
     fn graft(&mut self, message: &Message) -> Option<Message> {
-        let other = self
-            .pool
-            .get(self.dice.below(self.pool.len() as u64) as usize)?;
+        let other = self.pool.get(self.dice.below(self.pool.len() as u64) as usize)?;
         let mut message = message.clone();
         for ((_, reply), (_, other)) in message.replies.iter_mut().zip(&other.replies) {
             reply.clone_from(other);
@@ -91,9 +77,7 @@ impl Mutator {
         }
         message.raft.extend_from_slice(&other.raft);
         message.talk.extend_from_slice(&other.talk);
-        message
-            .founding_talk
-            .extend_from_slice(&other.founding_talk);
+        message.founding_talk.extend_from_slice(&other.founding_talk);
         Some(message)
     }
 
@@ -126,12 +110,7 @@ fn request(partition: Partition, key: ItemKey, ask: Ask, name: u64) -> Request {
         sent_us: 0,
         is_first: true,
     };
-    Request {
-        partition,
-        key,
-        ask,
-        attempt,
-    }
+    Request { partition, key, ask, attempt }
 }
 
 /// Returns a read, or a write of any kind, for one of four items.
@@ -141,39 +120,23 @@ fn random_part(dice: &mut Dice, item: u32, reads: bool) -> Part {
         _ if reads => Ask::Get,
         0 => Ask::Delete { condition },
         1 => Ask::Check { condition },
-        2 => Ask::Operate {
-            operation: "1".into(),
-            ends: Ends::Unchanged,
-            condition,
-        },
+        2 => Ask::Operate { operation: "1".into(), ends: Ends::Unchanged, condition },
         lot => Ask::Put {
             value: format!(r#"{{"colour":{}}}"#, dice.below(5)).into(),
             content_type: "application/json".into(),
-            ends: if lot == 3 {
-                Ends::After(200_000)
-            } else {
-                Ends::Never
-            },
+            ends: if lot == 3 { Ends::After(200_000) } else { Ends::Never },
             condition,
         },
     };
     let key = ItemKey::new(derivation().table, &[1 + item as u8], None);
-    Part {
-        partition: Partition(item % 2),
-        key,
-        ask,
-    }
+    Part { partition: Partition(item % 2), key, ask }
 }
 
 /// Returns a request of any kind that a client or a node's background tasks send.
 fn random_request(dice: &mut Dice) -> Request {
     let (item, reads) = (dice.below(4) as u32, dice.happens(200));
     let first = random_part(dice, item, reads);
-    let following = Following {
-        begin: Begin::Start,
-        limit: 3,
-        max_bytes: 1_000,
-    };
+    let following = Following { begin: Begin::Start, limit: 3, max_bytes: 1_000 };
     let (mut key, partition) = (first.key.clone(), first.partition);
     let ask = match dice.below(20) {
         0 => Ask::GetStale,
@@ -233,23 +196,14 @@ fn run_with_mutations(seed: u64) -> u64 {
         match world.dice.below(200) {
             0 => world.step(
                 node,
-                Event::Recover {
-                    lost: Some(vec![id((node + 1) % 4), id((node + 2) % 4)]),
-                },
+                Event::Recover { lost: Some(vec![id((node + 1) % 4), id((node + 2) % 4)]) },
             ),
             1..5 => world.step(node, Event::Look),
             _ => {}
         }
         let ask = Arc::new(random_request(&mut world.dice));
         asked.insert(number, ask.clone());
-        world.step(
-            node,
-            Event::Client {
-                request: number,
-                ask,
-                timeout_ms: 1_000,
-            },
-        );
+        world.step(node, Event::Client { request: number, ask, timeout_ms: 1_000 });
         world.run_until(world.now_ms + 15);
     }
     world.run_until(world.now_ms + 2_000);
@@ -278,22 +232,14 @@ fn recode<T: DeserializeOwned>(value: &impl serde::Serialize) -> T {
 
 /// Returns an AppendEntries message with no-op entries at these indexes.
 fn append(before: u64, indexes: &[u64]) -> raft::Message {
-    let entry = |index: &u64| Entry {
-        term: 1,
-        index: *index,
-        command: Command::Begin,
-    };
+    let entry = |index: &u64| Entry { term: 1, index: *index, command: Command::Begin };
     let entries: Vec<Entry> = indexes.iter().map(entry).collect();
     recode(&(1_u64, 0_u8, (before, 1_u64), entries, [0_u8; 4]))
 }
 
 /// Returns an empty message from this node.
 fn message_from(world: &World, node: usize) -> Message {
-    let shell = &world.nodes[node]
-        .groups
-        .as_ref()
-        .expect("the node runs")
-        .shell;
+    let shell = &world.nodes[node].groups.as_ref().expect("the node runs").shell;
     Message {
         founding: shell.founding,
         life: shell.me.life,
@@ -316,13 +262,7 @@ fn peer_cannot_create_a_group_outside_the_layout() {
     let mut world = three();
     let mut message = message_from(&world, 0);
     message.raft.push((Partition(1), append(0, &[1])));
-    world.step(
-        1,
-        Event::Peer {
-            from: id(0),
-            message,
-        },
-    );
+    world.step(1, Event::Peer { from: id(0), message });
     world.run_until(world.now_ms + 100);
     assert_eq!(world.nodes[1].store.groups.len(), 1);
 }
@@ -330,10 +270,8 @@ fn peer_cannot_create_a_group_outside_the_layout() {
 #[test]
 fn mismatched_response_is_ignored_and_the_request_completes() {
     // The first has the wrong kind, and the second comes from a node that was not asked.
-    for (sender, response) in [
-        (0, Response::Listed(Listed::default())),
-        (2, Response::Item(None)),
-    ] {
+    for (sender, response) in [(0, Response::Listed(Listed::default())), (2, Response::Item(None))]
+    {
         let mut world = three();
         world.mutator = Some(Mutator::new(0, 0));
         let (now, mut effects) = (world.now(1), Vec::new());
@@ -348,16 +286,8 @@ fn mismatched_response_is_ignored_and_the_request_completes() {
             panic!("expected one request to the leader: {effects:?}");
         };
         let mut message = message_from(&world, sender);
-        message
-            .replies
-            .push((sent.asks[0].question, Reply::Told(response)));
-        world.step(
-            1,
-            Event::Peer {
-                from: id(sender),
-                message,
-            },
-        );
+        message.replies.push((sent.asks[0].question, Reply::Told(response)));
+        world.step(1, Event::Peer { from: id(sender), message });
         world.carry_out(1, effects);
         world.run_until(world.now_ms + 5_000);
         let response = world.responses.remove(&1).expect("the request completes");
@@ -368,25 +298,10 @@ fn mismatched_response_is_ignored_and_the_request_completes() {
 
 /// Stores a transaction record, as a faulty coordinator could, and returns its transaction.
 fn plant_record(world: &mut World, begun_us: u64, told: Option<Vec<Option<Response>>>) -> Try {
-    let of = Try {
-        name: Name([9; 16]),
-        digest: 1,
-        home: Partition(0),
-        begun_us,
-    };
-    let decision = Decision {
-        committed: true,
-        told,
-        ..Decision::aborted(&of)
-    };
+    let of = Try { name: Name([9; 16]), digest: 1, home: Partition(0), begun_us };
+    let decision = Decision { committed: true, told, ..Decision::aborted(&of) };
     let decide = Ask::Step(Box::new(Step::Decide { of, decision }));
-    assert!(is_done(&ask_of(
-        world,
-        1,
-        (&of.home_key(), &decide),
-        1_000,
-        (of.name, true)
-    )));
+    assert!(is_done(&ask_of(world, 1, (&of.home_key(), &decide), 1_000, (of.name, true))));
     of
 }
 
@@ -394,17 +309,10 @@ fn plant_record(world: &mut World, begun_us: u64, told: Option<Vec<Option<Respon
 fn transaction_record_with_too_few_responses_yields_an_unknown_outcome() {
     let mut world = three();
     let of = plant_record(&mut world, 1, Some(Vec::new()));
-    let parts = vec![Part {
-        partition: of.home,
-        key: key(0),
-        ask: put("second"),
-    }];
+    let parts = vec![Part { partition: of.home, key: key(0), ask: put("second") }];
     let transact = Ask::Transact(Box::new(Transaction { parts }));
     let response = ask_of(&mut world, 1, (&key(0), &transact), 1_000, (of.name, false));
-    assert_eq!(
-        response,
-        Response::Refused(Refusal::QuorumUnmet { may_be_done: true })
-    );
+    assert_eq!(response, Response::Refused(Refusal::QuorumUnmet { may_be_done: true }));
 }
 
 #[test]
@@ -414,19 +322,12 @@ fn transaction_record_from_the_far_future_expires() {
         let of = plant_record(&mut world, begun_us, None);
         world.set_clocks(3_600_000);
         world.run_until(world.now_ms + 5_000);
-        assert!(
-            !world.nodes[0].store.groups[&of.home]
-                .items
-                .contains_key(&of.home_key())
-        );
+        assert!(!world.nodes[0].store.groups[&of.home].items.contains_key(&of.home_key()));
         // This write checks whether old responses are due to expire.
         ask(
             &mut world,
             1,
-            &Ask::Chore(Box::new(Chore::Mend {
-                index: Shelf([0; 8]),
-                stale: None,
-            })),
+            &Ask::Chore(Box::new(Chore::Mend { index: Shelf([0; 8]), stale: None })),
             1_000,
         );
     }
@@ -436,28 +337,13 @@ fn transaction_record_from_the_far_future_expires() {
 fn extreme_request_time_and_history_retention_do_not_overflow() {
     let mut world = three();
     let mut wanted = Derivation::clone(&derivation());
-    wanted
-        .history
-        .as_mut()
-        .expect("the table has a history")
-        .for_us = u64::MAX;
+    wanted.history.as_mut().expect("the table has a history").for_us = u64::MAX;
     let key = ItemKey::new(wanted.table, b"key", None);
     world.step(1, Event::Derive(vec![Arc::new(wanted)]));
-    world.nodes[2]
-        .groups
-        .as_mut()
-        .expect("the node runs")
-        .max_answer_bytes = 0;
+    world.nodes[2].groups.as_mut().expect("the node runs").max_answer_bytes = 0;
     let mut ask = request(Partition(0), key, put("second"), 1);
     ask.attempt.sent_us = u64::MAX;
-    world.step(
-        1,
-        Event::Client {
-            request: 1,
-            ask: Arc::new(ask),
-            timeout_ms: 1_000,
-        },
-    );
+    world.step(1, Event::Client { request: 1, ask: Arc::new(ask), timeout_ms: 1_000 });
     world.run_until(world.now_ms + 3_000);
     assert!(is_done(&world.responses[&1]));
 }
@@ -465,16 +351,10 @@ fn extreme_request_time_and_history_retention_do_not_overflow() {
 #[test]
 fn edit_with_an_invalid_number_is_rejected() {
     let number = Value::Number("77".parse().expect("a number"));
-    let partition = Key {
-        name: "n".into(),
-        type_name: "N".into(),
-    };
+    let partition = Key { name: "n".into(), type_name: "N".into() };
     let edit = Edit {
         shape: Shape {
-            keys: Keys {
-                partition,
-                sort: None,
-            },
+            keys: Keys { partition, sort: None },
             indexes: Vec::new(),
             expires_by: None,
         },
@@ -485,27 +365,12 @@ fn edit_with_an_invalid_number_is_rejected() {
     };
     let mut world = three();
     let mut bytes = edit.write();
-    let digits = bytes
-        .windows(2)
-        .position(|pair| pair == b"77")
-        .expect("the digits");
+    let digits = bytes.windows(2).position(|pair| pair == b"77").expect("the digits");
     bytes[digits..digits + 2].copy_from_slice("é".as_bytes());
     let edit = Ask::Edit(Bytes::from(bytes));
-    let response = ask_of(
-        &mut world,
-        1,
-        (&key(1), &edit),
-        1_000,
-        (Name([9; 16]), true),
-    );
+    let response = ask_of(&mut world, 1, (&key(1), &edit), 1_000, (Name([9; 16]), true));
     assert!(
-        matches!(
-            response,
-            Response::Written {
-                verdict: Verdict::NotOperated { .. },
-                ..
-            }
-        ),
+        matches!(response, Response::Written { verdict: Verdict::NotOperated { .. }, .. }),
         "{response:?}"
     );
 }
@@ -525,25 +390,10 @@ fn check_nesting<T: serde::Serialize + DeserializeOwned>(inner: T, wrap: impl Fn
 
 #[test]
 fn deep_nesting_fails_to_decode() {
-    let of = Try {
-        name: Name([9; 16]),
-        digest: 1,
-        home: Partition(0),
-        begun_us: 1,
-    };
+    let of = Try { name: Name([9; 16]), digest: 1, home: Partition(0), begun_us: 1 };
+    check_nesting(Ask::Get, |ask| Ask::Step(Box::new(Step::Claim { of, ask, waits: false })));
     check_nesting(Ask::Get, |ask| {
-        Ask::Step(Box::new(Step::Claim {
-            of,
-            ask,
-            waits: false,
-        }))
-    });
-    check_nesting(Ask::Get, |ask| {
-        let parts = vec![Part {
-            partition: of.home,
-            key: key(0),
-            ask,
-        }];
+        let parts = vec![Part { partition: of.home, key: key(0), ask }];
         Ask::Transact(Box::new(Transaction { parts }))
     });
     check_nesting(Response::Item(None), |response| Response::Transacted {

@@ -46,10 +46,7 @@ fn judge(mut world: World, seed: u64) -> Result<World, String> {
     let wrong = (world.clients.histories.iter())
         .find_map(|(key, history)| Some((*key, history::check(history).err()?)));
     let differs = (0..world.plan.keys).find(|number| {
-        let copies = world
-            .nodes
-            .iter()
-            .flat_map(|node| node.store.groups.values());
+        let copies = world.nodes.iter().flat_map(|node| node.store.groups.values());
         let mut items = copies
             .filter(|copy| copy.state.applied.0 > 0 && copy.lack.is_none())
             .filter_map(|copy| copy.items.get(&key(*number)));
@@ -72,11 +69,7 @@ fn judge(mut world: World, seed: u64) -> Result<World, String> {
 
 #[test]
 fn a_lone_node_serves_at_once() {
-    let plan = Plan {
-        nodes: 1,
-        copies: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 1, copies: 1, ..Plan::CALM };
     let world = play(plan, 1, 500).unwrap();
     assert!(world.clients.answered > 20, "{}", world.clients.answered);
     assert_eq!(world.messages, 0);
@@ -147,10 +140,7 @@ const SLOW: Plan = Plan {
 #[test]
 fn what_is_forgotten_is_not_done_again() {
     let world = play(SLOW, 1, 3_600_000).unwrap_or_else(|error| panic!("{error}"));
-    println!(
-        "{} messages {} moments {} ms",
-        world.messages, world.moment, world.now_ms
-    );
+    println!("{} messages {} moments {} ms", world.messages, world.moment, world.now_ms);
 }
 
 #[test]

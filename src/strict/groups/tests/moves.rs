@@ -72,12 +72,7 @@ impl World {
         }
         self.crash(node);
         let copy = self.nodes[node].copy.take();
-        self.tell(|| {
-            format!(
-                "node {node} loses its disk, and gets a copy: {}",
-                copy.is_some()
-            )
-        });
+        self.tell(|| format!("node {node} loses its disk, and gets a copy: {}", copy.is_some()));
         let life = self.dice.roll();
         let other = self.dice.below(self.plan.nodes as u64) as usize;
         self.nodes[other].copy = Some(self.nodes[other].store.clone());
@@ -109,21 +104,11 @@ impl World {
 }
 
 /// Nodes come and go all the time, beside everything else.
-const MOVES: Plan = Plan {
-    nodes: 5,
-    keys: 6,
-    moves: true,
-    losses: true,
-    ..Plan::ROUGH
-};
+const MOVES: Plan = Plan { nodes: 5, keys: 6, moves: true, losses: true, ..Plan::ROUGH };
 
 fn members_that_come_go_and_are_lost_lose_nothing(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = Plan {
-            nodes: 3 + (seed % 4) as usize,
-            losses: seed % 3 > 0,
-            ..MOVES
-        };
+        let plan = Plan { nodes: 3 + (seed % 4) as usize, losses: seed % 3 > 0, ..MOVES };
         let mut world = play(plan, seed, 8_000).unwrap_or_else(|error| panic!("{error}"));
         if let Err(error) = world.is_laid_out() {
             println!("{}", world.trace.take().unwrap_or_default().join("\n"));
@@ -168,10 +153,7 @@ seeded_tests!(members_that_are_far_behind_catch_up, quick: 2, full: 20);
 
 #[test]
 fn a_table_made_on_one_node_gets_copies_and_gives_them_back() {
-    let plan = Plan {
-        partitions: 40,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 40, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     for layout in [vec![0], vec![0, 1, 2], vec![1, 2], vec![2]] {
         world.layout = layout;
@@ -182,12 +164,7 @@ fn a_table_made_on_one_node_gets_copies_and_gives_them_back() {
         while world.is_laid_out().is_err() {
             world.run_until(world.now_ms + 10);
             let for_ms = world.now_ms - begun_ms;
-            assert!(
-                for_ms < 20_000,
-                "{:?}: {:?}",
-                world.layout,
-                world.is_laid_out()
-            );
+            assert!(for_ms < 20_000, "{:?}: {:?}", world.layout, world.is_laid_out());
         }
         println!("{:?} after {} ms", world.layout, world.now_ms - begun_ms);
         let may_leave = |node: usize| {
@@ -242,12 +219,7 @@ impl World {
 
 /// There are more groups than a node changes or copies at once, so some wait for others.
 fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile(seeds: Range<u64>) {
-    let plan = Plan {
-        partitions: 48,
-        delay_ms: 40,
-        read_ms: 40,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 48, delay_ms: 40, read_ms: 40, ..Plan::CALM };
     for seed in seeds {
         let mut world = World::new(plan, seed);
         let victim = (seed % 3) as usize;
@@ -294,13 +266,7 @@ impl World {
 /// An operator takes the next node away as soon as the status says that nothing is lacking, while groups
 /// still move to the last one that came.
 fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost(seeds: Range<u64>) {
-    let plan = Plan {
-        nodes: 4,
-        partitions: 48,
-        delay_ms: 30,
-        read_ms: 30,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 4, partitions: 48, delay_ms: 30, read_ms: 30, ..Plan::CALM };
     for seed in seeds {
         let mut world = World::new(plan, seed);
         write_all(&mut world, 0);
@@ -313,11 +279,7 @@ fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost(seeds: R
                 world.known = (0..4).collect();
                 world.isolate(other);
                 let until_ms = world.now_ms + 60_000;
-                while !world.nodes[node]
-                    .groups
-                    .as_ref()
-                    .is_some_and(Groups::may_leave)
-                {
+                while !world.nodes[node].groups.as_ref().is_some_and(Groups::may_leave) {
                     assert!(world.now_ms < until_ms, "seed {seed}: {node} cannot leave");
                     world.run_until(world.now_ms + 100);
                 }
@@ -344,11 +306,7 @@ seeded_tests!(many_groups_become_whole_again_when_one_disk_after_the_other_is_lo
 
 #[test]
 fn groups_that_have_rested_for_long_replace_a_leader_that_is_removed() {
-    let plan = Plan {
-        nodes: 4,
-        partitions: 8,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 4, partitions: 8, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     write_all(&mut world, 0);
     world.run_until(world.now_ms + 600_000);
@@ -360,11 +318,7 @@ fn groups_that_have_rested_for_long_replace_a_leader_that_is_removed() {
 
 #[test]
 fn a_write_goes_on_elsewhere_when_its_node_lets_go_of_the_group_while_it_reads() {
-    let plan = Plan {
-        nodes: 4,
-        partitions: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 4, partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     write_all(&mut world, 0);
     assert!(leads(&world, 0));

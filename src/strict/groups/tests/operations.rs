@@ -28,10 +28,9 @@ fn add(number: i64) -> Ask {
 /// The number that an operation came to.
 fn sum(response: &Response) -> Option<i64> {
     match response {
-        Response::Written {
-            verdict: Verdict::Operated { value, .. },
-            ..
-        } => std::str::from_utf8(value).ok()?.parse().ok(),
+        Response::Written { verdict: Verdict::Operated { value, .. }, .. } => {
+            std::str::from_utf8(value).ok()?.parse().ok()
+        }
         _ => None,
     }
 }
@@ -39,18 +38,13 @@ fn sum(response: &Response) -> Option<i64> {
 #[test]
 fn an_operation_that_is_refused_changes_nothing() {
     let mut world = three();
-    let delete = Ask::Delete {
-        condition: Condition::None,
-    };
+    let delete = Ask::Delete { condition: Condition::None };
     assert!(is_done(&ask(&mut world, 1, &delete, 1_000)));
     assert_eq!(sum(&ask(&mut world, 1, &add(2), 1_000)), Some(2));
     let name = Name([9; 16]);
     let refused = ask_named(&mut world, 2, &add(-3), 1_000, (name, false));
     let why = |response: &Response| match response {
-        Response::Written {
-            verdict: Verdict::NotOperated { why, .. },
-            ..
-        } => Some(why.clone()),
+        Response::Written { verdict: Verdict::NotOperated { why, .. }, .. } => Some(why.clone()),
         _ => None,
     };
     assert!(why(&refused).is_some(), "{refused:?}");
@@ -64,10 +58,7 @@ fn an_operation_that_is_refused_changes_nothing() {
 /// Many clients add one at once, and leaders fail. Returns what they were told.
 fn add_at_once(seed: u64) -> Result<(), String> {
     const CLIENTS: u64 = 40;
-    let plan = Plan {
-        partitions: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, seed);
     world.run_until(500);
     let mut told = BTreeSet::new();
@@ -112,9 +103,7 @@ fn add_at_once(seed: u64) -> Result<(), String> {
     let last = told.last().copied().unwrap_or_default();
     match waiting.is_empty() && last == CLIENTS as i64 {
         true => Ok(()),
-        false => Err(format!(
-            "seed {seed}: {waiting:?} still wait, and the sum is {last}"
-        )),
+        false => Err(format!("seed {seed}: {waiting:?} still wait, and the sum is {last}")),
     }
 }
 
@@ -128,9 +117,7 @@ fn each_operation_counts_once() {
 #[test]
 #[ignore = "full tier"]
 fn operation_that_misses_an_applied_entry_is_found() {
-    assert_found(Variant::ReadOvertakesEntry, 0..50, |seed| {
-        add_at_once(seed).err()
-    });
+    assert_found(Variant::ReadOvertakesEntry, 0..50, |seed| add_at_once(seed).err());
 }
 
 /// Whether a write that comes while a data type works is kept, whichever is first.
@@ -151,17 +138,9 @@ fn keeps_both(seed: u64) -> bool {
         })
     };
     let number = |text: &'static [u8]| match put("") {
-        Ask::Put {
-            content_type,
-            ends,
-            condition,
-            ..
-        } => Ask::Put {
-            value: Bytes::from_static(text),
-            content_type,
-            ends,
-            condition,
-        },
+        Ask::Put { content_type, ends, condition, .. } => {
+            Ask::Put { value: Bytes::from_static(text), content_type, ends, condition }
+        }
         other => other,
     };
     assert!(is_done(&ask(&mut world, 1, &number(b"5"), 1_000)));

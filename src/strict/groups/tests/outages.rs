@@ -18,10 +18,7 @@ use crate::tests::seeded_tests;
 
 /// Three nodes that hold one group, led by the first.
 pub fn three() -> World {
-    let plan = Plan {
-        partitions: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
     assert!(leads(&world, 0), "the first owner leads");
@@ -45,10 +42,7 @@ pub fn put(value: &str) -> Ask {
 pub fn is_done(response: &Response) -> bool {
     matches!(
         response,
-        Response::Written {
-            verdict: Verdict::Done { .. } | Verdict::Operated { .. },
-            ..
-        }
+        Response::Written { verdict: Verdict::Done { .. } | Verdict::Operated { .. }, .. }
     )
 }
 
@@ -81,18 +75,9 @@ pub fn ask_of(
         partition: Partition(0),
         key: key.clone(),
         ask: ask.clone(),
-        attempt: Attempt {
-            name,
-            digest: 1,
-            sent_us: 0,
-            is_first,
-        },
+        attempt: Attempt { name, digest: 1, sent_us: 0, is_first },
     };
-    let event = Event::Client {
-        request,
-        ask: Arc::new(ask),
-        timeout_ms,
-    };
+    let event = Event::Client { request, ask: Arc::new(ask), timeout_ms };
     world.step(node, event);
     let until_ms = world.now_ms + timeout_ms + 100;
     while world.now_ms < until_ms {
@@ -117,11 +102,7 @@ fn a_leader_that_fails_costs_a_pause() {
     world.crash(0);
     let before_ms = world.now_ms;
     assert!(is_done(&ask(&mut world, 1, &put("second"), 5_000)));
-    assert!(
-        world.now_ms < before_ms + 1_500,
-        "{}",
-        world.now_ms - before_ms
-    );
+    assert!(world.now_ms < before_ms + 1_500, "{}", world.now_ms - before_ms);
     world.start(0);
     let seen = ask(&mut world, 0, &Ask::Get, 5_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"second")));
@@ -138,11 +119,7 @@ fn a_group_that_nobody_uses_elects_at_its_next_request() {
     let before_ms = world.now_ms;
     let seen = ask(&mut world, 1, &Ask::Get, 5_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"first")));
-    assert!(
-        world.now_ms < before_ms + 1_500,
-        "{}",
-        world.now_ms - before_ms
-    );
+    assert!(world.now_ms < before_ms + 1_500, "{}", world.now_ms - before_ms);
 }
 
 #[test]
@@ -157,11 +134,7 @@ fn what_was_answered_survives_a_power_cut() {
     let before_ms = world.now_ms;
     let seen = ask(&mut world, 2, &Ask::Get, 5_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"first")));
-    assert!(
-        world.now_ms < before_ms + 1_500,
-        "{}",
-        world.now_ms - before_ms
-    );
+    assert!(world.now_ms < before_ms + 1_500, "{}", world.now_ms - before_ms);
 }
 
 #[test]
@@ -170,11 +143,7 @@ fn a_planned_stop_costs_next_to_nothing() {
     world.step(0, Event::Stopping);
     let before_ms = world.now_ms;
     assert!(is_done(&ask(&mut world, 1, &put("second"), 5_000)));
-    assert!(
-        world.now_ms < before_ms + 200,
-        "{}",
-        world.now_ms - before_ms
-    );
+    assert!(world.now_ms < before_ms + 200, "{}", world.now_ms - before_ms);
     assert!(!leads(&world, 0));
     let stopping = world.nodes[0].groups.as_ref();
     assert!(stopping.is_some_and(Groups::may_stop));
@@ -184,10 +153,7 @@ fn a_planned_stop_costs_next_to_nothing() {
 /// another node all the while.
 fn no_write_waits_long_while_leaders_stop_in_turn(seeds: Range<u64>) {
     for seed in seeds {
-        let plan = Plan {
-            partitions: 1,
-            ..Plan::CALM
-        };
+        let plan = Plan { partitions: 1, ..Plan::CALM };
         let mut world = World::new(plan, seed);
         assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
         for turn in 0..6 {
@@ -239,12 +205,7 @@ fn a_node_alone_changes_nothing_and_says_so() {
 
 #[test]
 fn a_lone_node_with_a_full_disk_says_so() {
-    let plan = Plan {
-        nodes: 1,
-        copies: 1,
-        partitions: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 1, copies: 1, partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     assert!(is_done(&ask(&mut world, 0, &put("first"), 1_000)));
     world.nodes[0].store.is_full = true;
@@ -322,9 +283,7 @@ fn a_repetition_gets_the_first_answer() {
         condition: Condition::Absent,
     };
     let refused = ask_named(&mut world, 1, &create, 1_000, (name, false));
-    let delete = Ask::Delete {
-        condition: Condition::None,
-    };
+    let delete = Ask::Delete { condition: Condition::None };
     assert!(is_done(&ask(&mut world, 1, &delete, 1_000)));
     let again = ask_named(&mut world, 1, &create, 1_000, (name, false));
     match (refused, again) {
@@ -372,12 +331,7 @@ fn a_node_goes_on_whose_disk_fails_a_commit_and_then_stands_still() {
 
 #[test]
 fn a_node_goes_on_whose_disk_fails_one_of_several_commits_under_way() {
-    let plan = Plan {
-        nodes: 5,
-        copies: 5,
-        partitions: 1,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 5, copies: 5, partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
     world.run_until(world.now_ms + 1_000);

@@ -36,21 +36,12 @@ fn send(world: &mut World, partition: u32, key: &ItemKey, ask: Ask, attempt: (Na
         partition: Partition(partition),
         key: key.clone(),
         ask,
-        attempt: Attempt {
-            name: attempt.0,
-            digest: 1,
-            sent_us: 0,
-            is_first: attempt.1,
-        },
+        attempt: Attempt { name: attempt.0, digest: 1, sent_us: 0, is_first: attempt.1 },
     });
     let timeout_ms = 2_000;
     let node = world.dice.below(world.plan.nodes as u64) as usize;
     if world.is_up(node) {
-        let event = Event::Client {
-            request,
-            ask,
-            timeout_ms,
-        };
+        let event = Event::Client { request, ask, timeout_ms };
         world.step(node, event);
     }
     request
@@ -62,12 +53,7 @@ fn name(world: &mut World) -> Name {
 
 /// Counts up two items in turn, while others list both.
 fn lists_are_moments(seed: u64) -> Result<usize, String> {
-    let plan = Plan {
-        nodes: 3,
-        partitions: 1,
-        clients: 0,
-        ..Plan::ROUGH
-    };
+    let plan = Plan { nodes: 3, partitions: 1, clients: 0, ..Plan::ROUGH };
     let mut world = World::new(plan, seed);
     world.begin();
     world.run_until(500);
@@ -135,39 +121,25 @@ fn check(done: u64, listed: &Listed) -> Result<(), String> {
 
 #[test]
 fn a_list_is_one_moment() {
-    let seen: usize = (0..10)
-        .map(|seed| lists_are_moments(seed).unwrap_or_else(|error| panic!("{error}")))
-        .sum();
+    let seen: usize =
+        (0..10).map(|seed| lists_are_moments(seed).unwrap_or_else(|error| panic!("{error}"))).sum();
     assert!(seen > 300, "{seen}");
 }
 
 #[test]
 #[ignore = "full tier"]
 fn list_that_misses_an_applied_entry_is_found() {
-    assert_found(Variant::ReadOvertakesEntry, 0..10, |seed| {
-        lists_are_moments(seed).err()
-    });
+    assert_found(Variant::ReadOvertakesEntry, 0..10, |seed| lists_are_moments(seed).err());
 }
 
 #[test]
 fn a_list_does_not_show_what_has_ended() {
     let mut world = three();
-    let Ask::Put {
-        value: text,
-        content_type,
-        condition,
-        ..
-    } = put("mine")
-    else {
+    let Ask::Put { value: text, content_type, condition, .. } = put("mine") else {
         unreachable!("it is a put");
     };
     let ends_us = BEGINNING_US + (world.now_ms + 300) * 1_000;
-    let lock = Ask::Put {
-        value: text,
-        content_type,
-        condition,
-        ends: Ends::At(ends_us),
-    };
+    let lock = Ask::Put { value: text, content_type, condition, ends: Ends::At(ends_us) };
     assert!(is_done(&ask(&mut world, 1, &lock, 1_000)));
     let count = |world: &mut World| match ask(world, 2, &list(9, false), 1_000) {
         Response::Listed(listed) => listed.items.len(),
@@ -220,10 +192,7 @@ impl Reader {
             assert!(before <= Some(told.reached), "a place never goes back");
             for changed in told.changes {
                 let known = self.known.get(&changed.key);
-                assert!(
-                    known.is_none_or(|known| known.at < changed.at),
-                    "{changed:?}"
-                );
+                assert!(known.is_none_or(|known| known.at < changed.at), "{changed:?}");
                 self.known.insert(changed.key.clone(), changed);
             }
             if told.done {
@@ -254,10 +223,7 @@ fn follow(plan: Plan, seed: u64) {
     world.run_until(world.now_ms + 1_000);
     for number in 0..plan.keys {
         let partition = Partition(number % plan.partitions);
-        let copies = world
-            .nodes
-            .iter()
-            .filter_map(|node| node.store.groups.get(&partition));
+        let copies = world.nodes.iter().filter_map(|node| node.store.groups.get(&partition));
         let newest = copies
             .filter(|copy| copy.lack.is_none())
             .max_by_key(|copy| copy.state.applied)
@@ -267,11 +233,7 @@ fn follow(plan: Plan, seed: u64) {
             Some(Left::Item(item)) => Some(&**item),
             Some(Left::Nothing | Left::Ended) | None => None,
         };
-        assert_eq!(
-            told,
-            newest.items.get(&key(number)),
-            "seed {seed}, item {number}"
-        );
+        assert_eq!(told, newest.items.get(&key(number)), "seed {seed}, item {number}");
     }
 }
 
@@ -281,11 +243,7 @@ fn a_reader_of_changes_misses_nothing() {
         follow(Plan::ROUGH, seed);
     }
     for seed in 0..10 {
-        let plan = Plan {
-            nodes: 5,
-            moves: true,
-            ..Plan::ROUGH
-        };
+        let plan = Plan { nodes: 5, moves: true, ..Plan::ROUGH };
         follow(plan, seed);
     }
 }
@@ -295,19 +253,14 @@ fn a_restored_item_has_its_version_or_a_newer_one() {
     let mut world = three();
     let made = ask(&mut world, 1, &put("old"), 1_000);
     let version = |response: &Response| match response {
-        Response::Written {
-            verdict: Verdict::Done { version },
-            ..
-        } => *version,
+        Response::Written { verdict: Verdict::Done { version }, .. } => *version,
         other => panic!("{other:?}"),
     };
     let first = version(&made);
     let Response::Item(Some(mut item)) = ask(&mut world, 1, &Ask::Get, 1_000) else {
         panic!("it is there");
     };
-    let delete = Ask::Delete {
-        condition: Condition::None,
-    };
+    let delete = Ask::Delete { condition: Condition::None };
     assert!(is_done(&ask(&mut world, 1, &delete, 1_000)));
     item.written_us = 7;
     let restore = |item: &super::super::super::request::Item, keeps_version| Ask::Restore {

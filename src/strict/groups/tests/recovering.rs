@@ -29,10 +29,7 @@ fn recover(world: &mut World, node: usize, lost: &[usize]) -> Option<Vec<Partiti
 fn version(response: &Response) -> u64 {
     match response {
         Response::Item(Some(item)) => item.version.0,
-        Response::Written {
-            verdict: Verdict::Done { version },
-            ..
-        } => version.0,
+        Response::Written { verdict: Verdict::Done { version }, .. } => version.0,
         other => panic!("{other:?}"),
     }
 }
@@ -87,10 +84,7 @@ fn versions_rise_above_those_that_came_from_a_backup() {
     world.run_until(world.now_ms + 1_000);
     // The clocks of the cluster that it comes from are half an hour ahead.
     item.version = Version(BEGINNING_US + LATER_MS * 1_000 + 1_800_000_000);
-    let restore = Ask::Restore {
-        item: Box::new(item),
-        keeps_version: true,
-    };
+    let restore = Ask::Restore { item: Box::new(item), keeps_version: true };
     let restored = version(&ask(&mut world, 1, &restore, 1_000));
     world.run_until(world.now_ms + 1_000);
     world.crash(0);
@@ -99,19 +93,12 @@ fn versions_rise_above_those_that_came_from_a_backup() {
     assert_eq!(recover(&mut world, 1, &[0, 2]), Some(vec![Partition(0)]));
     let seen = version(&ask(&mut world, 1, &Ask::Get, 1_000));
     let written = version(&ask(&mut world, 1, &put("next"), 1_000));
-    assert!(
-        restored < seen && seen < written,
-        "{restored}, {seen}, {written}"
-    );
+    assert!(restored < seen && seen < written, "{restored}, {seen}, {written}");
 }
 
 #[test]
 fn nothing_is_founded_while_one_that_is_left_is_away() {
-    let plan = Plan {
-        nodes: 5,
-        partitions: 5,
-        ..Plan::CALM
-    };
+    let plan = Plan { nodes: 5, partitions: 5, ..Plan::CALM };
     let mut world = World::new(plan, 1);
     world.run_until(3_000);
     for node in 0..3 {
@@ -144,9 +131,7 @@ fn most(world: &World, left: &[usize]) -> BTreeMap<ItemKey, Bytes> {
         let copies = left.iter().map(|node| &world.nodes[*node].store.groups);
         let copies = copies.filter_map(|groups| groups.get(&Partition(partition)));
         let whole = copies.filter(|copy| copy.lack.is_none());
-        let most = whole
-            .map(|copy| copy.outcome())
-            .max_by_key(|(last, _)| *last);
+        let most = whole.map(|copy| copy.outcome()).max_by_key(|(last, _)| *last);
         all.extend(most.map(|(_, items)| items).unwrap_or_default());
     }
     all
@@ -155,13 +140,7 @@ fn most(world: &World, left: &[usize]) -> BTreeMap<ItemKey, Bytes> {
 /// Clients write while three of five nodes go on without the others, and are lost. Returns what goes
 /// wrong afterwards.
 fn play(seed: u64) -> Result<(), String> {
-    let plan = Plan {
-        nodes: 5,
-        copies: 5,
-        keys: 6,
-        faults_ms: 0,
-        ..Plan::ROUGH
-    };
+    let plan = Plan { nodes: 5, copies: 5, keys: 6, faults_ms: 0, ..Plan::ROUGH };
     let mut world = World::new(plan, seed);
     world.begin();
     world.run_until(3_000);
@@ -281,12 +260,7 @@ fn copies_of_disks_make_a_cluster_of_their_own() {
 fn copies_that_start_one_after_the_other_have_all_items(seeds: Range<u64>) {
     for seed in seeds {
         let nodes = 3 + 2 * (seed % 2) as usize;
-        let plan = Plan {
-            nodes,
-            partitions: 5,
-            read_ms: 30,
-            ..Plan::CALM
-        };
+        let plan = Plan { nodes, partitions: 5, read_ms: 30, ..Plan::CALM };
         let mut world = World::new(plan, seed);
         let mut copies = Vec::new();
         for node in 0..nodes {
@@ -309,10 +283,7 @@ fn copies_that_start_one_after_the_other_have_all_items(seeds: Range<u64>) {
         world.run_until(world.now_ms + 30_000);
         let groups = world.nodes.iter().flat_map(|node| &node.store.groups);
         let whole = groups.filter(|(_, copy)| copy.lack.is_none());
-        assert!(
-            whole.map(|(_, copy)| copy.items.len()).eq([1; 15]),
-            "seed {seed}"
-        );
+        assert!(whole.map(|(_, copy)| copy.items.len()).eq([1; 15]), "seed {seed}");
         // A member may learn only with the group's next request that its last entry counts.
         write_all(&mut world, 0);
         world.run_until(world.now_ms + 5_000);

@@ -12,13 +12,7 @@ fn the_oldest_answers_go_when_a_node_has_too_many() {
     let small = world.nodes[2].groups.as_mut().expect("it runs");
     small.max_answer_bytes = MAX_BYTES;
     let (old, young) = (Name([1; 16]), Name([2; 16]));
-    assert!(is_done(&ask_named(
-        &mut world,
-        1,
-        &put("old"),
-        1_000,
-        (old, true)
-    )));
+    assert!(is_done(&ask_named(&mut world, 1, &put("old"), 1_000, (old, true))));
     for _ in 0..20 {
         assert!(is_done(&ask(&mut world, 1, &put("other"), 1_000)));
     }

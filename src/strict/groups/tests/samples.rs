@@ -15,11 +15,7 @@ use crate::{raft, request};
 const GROUP: Partition = Partition(3);
 
 fn ballot(number: u64) -> Ballot {
-    Ballot {
-        after: 21,
-        number,
-        by: 22,
-    }
+    Ballot { after: 21, number, by: 22 }
 }
 
 fn bootstrap_decision() -> Founded {
@@ -31,12 +27,7 @@ fn bootstrap_decision() -> Founded {
         offset: 25,
         members: vec![member(1), member(2)],
         groups: vec![(GROUP, vec![1, 0])],
-        anew: vec![Anew {
-            group: GROUP,
-            founder: member(2),
-            since: (26, 27),
-            offset: 28,
-        }],
+        anew: vec![Anew { group: GROUP, founder: member(2), since: (26, 27), offset: 28 }],
     }
 }
 
@@ -61,51 +52,22 @@ fn bootstrap_messages() -> Vec<founding::Message> {
             accepted: Some((ballot(1), bootstrap_decision())),
             holdings: holdings(),
         },
-        Accept {
-            ballot: ballot(2),
-            founded: bootstrap_decision(),
-        },
+        Accept { ballot: ballot(2), founded: bootstrap_decision() },
         Accepted { ballot: ballot(2) },
-        Outbid {
-            promised: ballot(3),
-        },
-        Decided {
-            founded: bootstrap_decision(),
-        },
+        Outbid { promised: ballot(3) },
+        Decided { founded: bootstrap_decision() },
         Look { number: 30 },
-        Holds {
-            number: 30,
-            founding: 23,
-            life: 29,
-            holdings: holdings(),
-        },
+        Holds { number: 30, founding: 23, life: 29, holdings: holdings() },
     ]
 }
 
 fn snapshot_messages() -> Vec<Talk> {
     vec![
-        Talk::Behind {
-            applied: (10, 2),
-            keeps_log: true,
-        },
-        Talk::Ask {
-            number: 31,
-            from: mark(),
-            applied: 10,
-        },
-        Talk::Page {
-            number: 31,
-            page: Box::new(page()),
-        },
-        Talk::AskRow {
-            number: 32,
-            key: key(),
-            applied: 10,
-        },
-        Talk::Row {
-            number: 32,
-            row: Row::Gone,
-        },
+        Talk::Behind { applied: (10, 2), keeps_log: true },
+        Talk::Ask { number: 31, from: mark(), applied: 10 },
+        Talk::Page { number: 31, page: Box::new(page()) },
+        Talk::AskRow { number: 32, key: key(), applied: 10 },
+        Talk::Row { number: 32, row: Row::Gone },
     ]
 }
 
@@ -116,10 +78,7 @@ fn calls() -> Vec<Call> {
 fn replies() -> Vec<Reply> {
     vec![
         Reply::Told(responses().remove(0)),
-        Reply::Elsewhere {
-            leader: Some(NodeId(2)),
-            may_be_done: true,
-        },
+        Reply::Elsewhere { leader: Some(NodeId(2)), may_be_done: true },
         Reply::NoLeader,
     ]
 }
@@ -148,11 +107,7 @@ fn full_message() -> Message {
         calls: of_group(calls()),
         asks: vec![forwarded],
         replies: (35..).zip(replies()).collect(),
-        polls: Said {
-            terms: 40,
-            asked: 41,
-            answered: 42,
-        },
+        polls: Said { terms: 40, asked: 41, answered: 42 },
     }
 }
 

@@ -47,20 +47,12 @@ pub struct Store {
 
 impl Store {
     pub fn new(life: u64) -> Self {
-        Store {
-            life,
-            ..Store::default()
-        }
+        Store { life, ..Store::default() }
     }
 
     /// What is on this disk, as another life.
     pub fn with_life(self, life: u64) -> Self {
-        Store {
-            life,
-            waiting: Vec::new(),
-            is_full: false,
-            ..self
-        }
+        Store { life, waiting: Vec::new(), is_full: false, ..self }
     }
 
     /// What a process finds when it starts.
@@ -68,11 +60,7 @@ impl Store {
         Kept {
             life: self.life,
             founding: self.founding.clone(),
-            groups: self
-                .groups
-                .iter()
-                .map(|(group, copy)| copy.saved(*group))
-                .collect(),
+            groups: self.groups.iter().map(|(group, copy)| copy.saved(*group)).collect(),
         }
     }
 
@@ -95,11 +83,8 @@ impl Store {
             if matches!(request, StrictRequest::Kept) {
                 return (job, Ok(StrictReply::Kept(Box::new(self.kept()))));
             }
-            let result = if self.is_full {
-                Err("the disk is full".into())
-            } else {
-                self.change(request)
-            };
+            let result =
+                if self.is_full { Err("the disk is full".into()) } else { self.change(request) };
             (job, result.map(|()| StrictReply::Done))
         });
         done.collect()
@@ -115,20 +100,12 @@ impl Store {
 
     fn change(&mut self, request: StrictRequest) -> Result<(), String> {
         match request {
-            StrictRequest::Note {
-                founding,
-                groups,
-                offset,
-            } => {
+            StrictRequest::Note { founding, groups, offset } => {
                 self.founding = Some(founding);
                 for (group, members) in groups {
                     self.groups.entry(group).or_insert_with(|| Copy {
                         lack: members.voters.is_empty().then_some(Lack::Everything),
-                        state: State {
-                            members,
-                            offset,
-                            ..State::default()
-                        },
+                        state: State { members, offset, ..State::default() },
                         ..Copy::default()
                     });
                 }
@@ -172,11 +149,7 @@ impl Store {
                 let entries = copy.log.range(from..).map(|(_, entry)| (**entry).clone());
                 let entries: Vec<Entry> = entries.collect();
                 let reaches = entries.first().is_some_and(|first| first.index == *from);
-                Ok(StrictReply::Entries(if reaches {
-                    entries
-                } else {
-                    Vec::new()
-                }))
+                Ok(StrictReply::Entries(if reaches { entries } else { Vec::new() }))
             }
             StrictRequest::Ends { from_us, limit } => {
                 let items = self.groups.iter().flat_map(|(group, copy)| {
@@ -207,30 +180,17 @@ impl Store {
                 let mut keys = copy.items.keys();
                 let next = keys.find(|key| Some(*key) > after.as_ref()).cloned();
                 let damaged = next.iter().filter(|key| copy.damaged.contains(*key));
-                Ok(StrictReply::Damaged {
-                    keys: damaged.cloned().collect(),
-                    reached: next,
-                })
+                Ok(StrictReply::Damaged { keys: damaged.cloned().collect(), reached: next })
             }
             StrictRequest::List { group, listing } => {
                 let copy = self.groups.get(group).ok_or("there is no such group")?;
                 let listed = list(&copy.items, listing);
-                if listed
-                    .items
-                    .iter()
-                    .any(|(key, _)| copy.damaged.contains(key))
-                {
+                if listed.items.iter().any(|(key, _)| copy.damaged.contains(key)) {
                     return Ok(StrictReply::Unreadable("a row of a list".into()));
                 }
                 Ok(StrictReply::Listed(listed))
             }
-            StrictRequest::Changes {
-                group,
-                table,
-                after,
-                limit,
-                max_bytes,
-            } => {
+            StrictRequest::Changes { group, table, after, limit, max_bytes } => {
                 let copy = self.groups.get(group).ok_or("there is no such group")?;
                 let applied = Version(copy.state.applied.0 + copy.state.offset);
                 let changes = copy.notes.read(
@@ -270,12 +230,7 @@ impl Copy {
             forgotten_us: self.state.forgotten_us,
             applied: self.state.applied,
             tail: tail.map(|(_, entry)| (**entry).clone()).collect(),
-            first: self
-                .log
-                .keys()
-                .next()
-                .copied()
-                .unwrap_or(self.state.applied.0 + 1),
+            first: self.log.keys().next().copied().unwrap_or(self.state.applied.0 + 1),
             lack: self.lack.clone(),
             followed: self.state.followed.clone(),
             ended: self.state.ended.clone(),
@@ -298,13 +253,10 @@ impl Copy {
                 let is_after = |(key, _): &(&ItemKey, &Item)| Some(*key) > after.as_ref();
                 let next = self.items.iter().find(is_after);
                 page.next = Some(match next {
-                    Some((key, _)) => Mark::Items {
-                        after: Some(key.clone()),
-                    },
+                    Some((key, _)) => Mark::Items { after: Some(key.clone()) },
                     None => Mark::Answers { after: 0 },
                 });
-                page.items
-                    .extend(next.map(|(key, item)| (key.clone(), item.clone())));
+                page.items.extend(next.map(|(key, item)| (key.clone(), item.clone())));
             }
             Mark::State => {}
             Mark::Answers { after } => {
@@ -317,9 +269,7 @@ impl Copy {
                 page.answers.extend(rest.into_iter().take(100).cloned());
                 page.notes = self.notes.all();
                 let last = page.answers.last();
-                page.next = last.map(|last| Mark::Answers {
-                    after: number(&last.name),
-                });
+                page.next = last.map(|last| Mark::Answers { after: number(&last.name) });
             }
         }
         page
@@ -340,12 +290,10 @@ impl Copy {
             self.items.remove(key);
             self.damaged.remove(key);
         }
-        self.damaged
-            .retain(|key| !copied.items.iter().any(|(copied, _)| copied == key));
+        self.damaged.retain(|key| !copied.items.iter().any(|(copied, _)| copied == key));
         self.items.extend(copied.items);
         let answers = copied.answers.into_iter();
-        self.answers
-            .extend(answers.map(|answer| (answer.name, answer)));
+        self.answers.extend(answers.map(|answer| (answer.name, answer)));
         self.lack = copied.lack;
     }
 
@@ -360,18 +308,11 @@ impl Copy {
             applied = state.applied.0;
             last = if *keeps { last.max(applied) } else { applied };
         }
-        if commit
-            .append
-            .first()
-            .is_some_and(|first| first.index > last + 1)
-        {
+        if commit.append.first().is_some_and(|first| first.index > last + 1) {
             return Err("the log would have a gap".into());
         }
         let new = commit.apply.iter().filter(|entry| entry.index > applied);
-        if new
-            .zip(applied + 1..)
-            .any(|(entry, next)| entry.index != next)
-        {
+        if new.zip(applied + 1..).any(|(entry, next)| entry.index != next) {
             return Err("an entry was left out".into());
         }
         Ok(())
@@ -383,10 +324,7 @@ impl Copy {
         }
         self.vote = commit.vote.unwrap_or(self.vote);
         if let Some(first) = commit.append.first() {
-            assert!(
-                first.index > self.state.applied.0,
-                "an applied entry is replaced"
-            );
+            assert!(first.index > self.state.applied.0, "an applied entry is replaced");
             self.log.split_off(&first.index);
         }
         for entry in commit.append {
@@ -399,8 +337,7 @@ impl Copy {
             self.apply(&entry);
         }
         let forgotten_us = self.state.forgotten_us;
-        self.answers
-            .retain(|_, answer| answer.sent_us >= forgotten_us);
+        self.answers.retain(|_, answer| answer.sent_us >= forgotten_us);
         // What is not applied stays, whatever the group says.
         let trim_before = commit.trim_before.min(self.state.applied.0 + 1);
         self.log = self.log.split_off(&trim_before);

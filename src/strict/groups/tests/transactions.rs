@@ -31,10 +31,7 @@ const EACH: i64 = 100;
 /// How long a teller waits for a node before it asks another one, in milliseconds.
 const TIMEOUT_MS: u64 = 2_000;
 
-const PLAN: Plan = Plan {
-    clients: 0,
-    ..Plan::ROUGH
-};
+const PLAN: Plan = Plan { clients: 0, ..Plan::ROUGH };
 
 fn account(number: u32) -> ItemKey {
     ItemKey::new(TABLE, format!("account {number}").as_bytes(), None)
@@ -112,11 +109,7 @@ impl Bank {
     }
 
     fn part(&self, key: ItemKey, number: u32, ask: Ask) -> Part {
-        Part {
-            partition: Partition(number % self.world.plan.partitions),
-            key,
-            ask,
-        }
+        Part { partition: Partition(number % self.world.plan.partitions), key, ask }
     }
 
     fn transaction(&mut self, parts: Vec<Part>) -> Asked {
@@ -170,10 +163,7 @@ impl Bank {
         let derivation = Derivation {
             table: TABLE,
             revision: 1,
-            history: Some(History {
-                shelf: HISTORY,
-                for_us: 3_600_000_000,
-            }),
+            history: Some(History { shelf: HISTORY, for_us: 3_600_000_000 }),
             indexes: Vec::new(),
         };
         world.step(node, Event::Derive(vec![Arc::new(derivation)]));
@@ -364,12 +354,7 @@ impl Bank {
         if let Some(done) = self.refused.iter().find(has) {
             return Err(format!("move {done} was refused, and is done"));
         }
-        let now = |number| {
-            (
-                account(number),
-                journal[&format!("account {number}")].clone(),
-            )
-        };
+        let now = |number| (account(number), journal[&format!("account {number}")].clone());
         self.restore_each_moment(&(0..ACCOUNTS).map(now).collect())
     }
 
@@ -377,20 +362,14 @@ impl Bank {
     fn history(&mut self, partition: Partition) -> Vec<(u64, Record)> {
         let (mut records, mut begin) = (Vec::new(), Begin::Start);
         loop {
-            let following = Following {
-                begin,
-                limit: 100,
-                max_bytes: 100_000,
-            };
+            let following = Following { begin, limit: 100, max_bytes: 100_000 };
             let ask = Ask::History(HISTORY, following);
             let asked = self.asked(Task::Look(Vec::new()), ask, partition, account(0));
             let Response::Followed(page) = self.ask(asked, 20_000) else {
                 panic!("the history of {partition:?} cannot be read");
             };
             for changed in page.changes {
-                let Left::Item(row) = changed.left else {
-                    panic!("{changed:?}")
-                };
+                let Left::Item(row) = changed.left else { panic!("{changed:?}") };
                 records.push((changed.at_us, Record::read(&row.value).expect("a record")));
             }
             if page.done {
@@ -408,18 +387,12 @@ impl Bank {
         if records.len() < 3 * self.done.len() + ACCOUNTS as usize {
             return Err(format!("the history has only {} records", records.len()));
         }
-        for at_us in records
-            .iter()
-            .map(|(at_us, _)| *at_us)
-            .collect::<BTreeSet<_>>()
-        {
+        for at_us in records.iter().map(|(at_us, _)| *at_us).collect::<BTreeSet<_>>() {
             let then = rewound(accounts, &records, at_us);
             let sum: i64 = then.values().map(amount).sum();
             // By a slow clock a move may be earlier than the opening, and is undone with it.
             if sum != EACH * i64::from(ACCOUNTS) && !then.is_empty() {
-                return Err(format!(
-                    "as of {at_us} the accounts add up to {sum}: {then:?}"
-                ));
+                return Err(format!("as of {at_us} the accounts add up to {sum}: {then:?}"));
             }
         }
         Ok(())
@@ -463,16 +436,10 @@ seeded_tests!(no_fault_makes_or_loses_money, quick: 2, full: 20);
 
 #[test]
 fn a_quiet_bank_moves_much() {
-    let plan = Plan {
-        partitions: 2,
-        ..Plan::CALM
-    };
+    let plan = Plan { partitions: 2, ..Plan::CALM };
     let plan = Plan { clients: 0, ..plan };
     let (done, pictures) = play(plan, 1).unwrap_or_else(|error| panic!("{error}"));
-    assert!(
-        done > 50 && pictures > 100,
-        "{done} moves, {pictures} pictures"
-    );
+    assert!(done > 50 && pictures > 100, "{done} moves, {pictures} pictures");
 }
 
 #[test]
@@ -490,23 +457,14 @@ fn broken_transactions_are_noticed() {
 
 #[test]
 fn a_write_waits_for_a_claim_and_then_comes_through() {
-    let mut bank = Bank::new(
-        Plan {
-            clients: 0,
-            ..Plan::CALM
-        },
-        3,
-    );
+    let mut bank = Bank::new(Plan { clients: 0, ..Plan::CALM }, 3);
     // The coordinator's node dies in the middle.
     let parts = (0..ACCOUNTS).map(|number| bank.part(account(number), number, put("0")));
     let parts = parts.collect();
     let mut asked = bank.transaction(parts);
     bank.send(&mut asked);
     let has_claim = |world: &World| {
-        let copies = world
-            .nodes
-            .iter()
-            .flat_map(|node| node.store.groups.values());
+        let copies = world.nodes.iter().flat_map(|node| node.store.groups.values());
         let mut items = copies.flat_map(|copy| copy.items.values());
         items.any(|item| item.content_type.starts_with('\u{1}'))
     };
@@ -517,9 +475,7 @@ fn a_write_waits_for_a_claim_and_then_comes_through() {
         let groups = world.nodes[node].groups.as_ref();
         groups.is_some_and(|groups| groups.transacting.is_busy())
     };
-    let node = (0..3)
-        .find(|node| coordinates(&bank.world, *node))
-        .expect("somebody is at it");
+    let node = (0..3).find(|node| coordinates(&bank.world, *node)).expect("somebody is at it");
     bank.world.crash(node);
     let begun_ms = bank.world.now_ms;
     let key = account(1);

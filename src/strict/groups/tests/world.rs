@@ -97,10 +97,7 @@ fn add(run: &Run) -> Made {
     };
     let sum = run.state.as_ref().map_or(0, number) + number(&run.operation);
     match sum < 0 {
-        true => Made::Refused {
-            why: "that would be below zero".into(),
-            is_wrong: false,
-        },
+        true => Made::Refused { why: "that would be below zero".into(), is_wrong: false },
         false => Made::Item {
             value: sum.to_string().into(),
             content_type: "text/plain".into(),
@@ -230,10 +227,7 @@ impl World {
 
     pub fn now(&self, node: usize) -> Now {
         let skew_ms = self.nodes[node].skew_ms;
-        Now {
-            wall_us: BEGINNING_US + (self.now_ms + skew_ms) * 1_000,
-            monotonic_ms: self.now_ms,
-        }
+        Now { wall_us: BEGINNING_US + (self.now_ms + skew_ms) * 1_000, monotonic_ms: self.now_ms }
     }
 
     pub fn later(&mut self, in_ms: u64, node: usize, happening: Happening) {
@@ -337,10 +331,7 @@ impl World {
                 Effect::Run { job, run } => {
                     let in_ms = self.dice.below(5);
                     let made = if self.mutator.is_some() {
-                        Made::Refused {
-                            why: "no".into(),
-                            is_wrong: false,
-                        }
+                        Made::Refused { why: "no".into(), is_wrong: false }
                     } else {
                         add(&run)
                     };
@@ -350,10 +341,7 @@ impl World {
                 Effect::Fault { text } => {
                     self.tell(|| format!("node {node} reports: {text}"));
                     assert!(self.may_differ || !text.contains("items differ"), "{text}");
-                    assert!(
-                        self.mutator.is_some() || !text.contains("does not match"),
-                        "{text}"
-                    );
+                    assert!(self.mutator.is_some() || !text.contains("does not match"), "{text}");
                     self.faults.push(text);
                 }
             }
@@ -378,11 +366,7 @@ impl World {
         }
         let bytes = postcard::to_stdvec(message).expect("messages can be written");
         // A leader sends up to 256 KiB of entries at a time.
-        assert!(
-            bytes.len() < 300_000,
-            "a message has {} bytes: {message:?}",
-            bytes.len()
-        );
+        assert!(bytes.len() < 300_000, "a message has {} bytes: {message:?}", bytes.len());
         self.tell(|| format!("{from} -> {to}: {message:?}"));
         if !self.is_up(to) && self.dice.happens(500) {
             return self.later(1, from, Happening::Returns { to, bytes });
@@ -392,11 +376,7 @@ impl World {
             if self.dice.happens(self.plan.loss) || self.cuts.contains(&(from, to)) {
                 continue;
             }
-            let arrives = Happening::Arrives {
-                from,
-                sent_ms: self.now_ms,
-                bytes: bytes.clone(),
-            };
+            let arrives = Happening::Arrives { from, sent_ms: self.now_ms, bytes: bytes.clone() };
             let slow = if twice { 20 } else { 1 };
             let delay_ms = self.dice.between(1, self.plan.delay_ms * slow);
             self.later(delay_ms, to, arrives);
@@ -416,22 +396,14 @@ impl World {
         );
         if matches!(request, StrictRequest::Ends { .. }) {
             let result = Some(self.nodes[node].store.read(&request));
-            let read = Happening::Read {
-                job,
-                request: Box::new(request),
-                result,
-            };
+            let read = Happening::Read { job, request: Box::new(request), result };
             return self.later(1, node, read);
         }
         if is_read {
             let looks_at_once = self.dice.happens(500);
             let result = looks_at_once.then(|| self.nodes[node].store.read(&request));
             let in_ms = self.dice.below(self.plan.read_ms + 1);
-            let read = Happening::Read {
-                job,
-                request: Box::new(request),
-                result,
-            };
+            let read = Happening::Read { job, request: Box::new(request), result };
             return self.later(in_ms, node, read);
         }
         let is_urgent = self.nodes[node].store.submit(job, request);
@@ -474,11 +446,7 @@ impl World {
             postcard::from_bytes(bytes).expect("messages can be read")
         };
         match happening {
-            Happening::Arrives {
-                from,
-                sent_ms,
-                bytes,
-            } => {
+            Happening::Arrives { from, sent_ms, bytes } => {
                 let mut message = read(&bytes);
                 if let Some(mutator) = &mut self.mutator {
                     message = mutator.mutate(message);
@@ -491,11 +459,7 @@ impl World {
                 let (to, message) = (id(to), read(&bytes));
                 self.step(node, Event::Undelivered { to, message });
             }
-            Happening::Read {
-                job,
-                request,
-                result,
-            } => {
+            Happening::Read { job, request, result } => {
                 let reply = result.unwrap_or_else(|| self.nodes[node].store.read(&request));
                 self.step(node, Event::Stored { job, reply });
             }

@@ -19,9 +19,7 @@ fn work(world: &mut World, wish: &Members, for_ms: u64) -> u64 {
     let mut written = 0;
     while world.now < end && world.promises.wrong.is_none() {
         if let Some(place) = leader(world) {
-            world.with(place, |raft, now, deeds| {
-                raft.change_members(now, wish, deeds)
-            });
+            world.with(place, |raft, now, deeds| raft.change_members(now, wish, deeds));
             written += u64::from(world.propose(place));
             world.read(place);
         }

@@ -38,10 +38,7 @@ pub struct Disk {
 impl Disk {
     /// The store of a member of a new group, or of a node that holds nothing.
     pub fn new(voters: Vec<Member>) -> Self {
-        let members = Members {
-            voters,
-            ..Members::default()
-        };
+        let members = Members { voters, ..Members::default() };
         Disk {
             vote: Vote::default(),
             applied: (0, 0),

@@ -127,10 +127,7 @@ impl Place {
 
 impl State {
     fn new(left: Bounds) -> Self {
-        let member = |place: u64| Member {
-            node: NodeId(place),
-            life: 1,
-        };
+        let member = |place: u64| Member { node: NodeId(place), life: 1 };
         let nodes: Vec<Member> = (0..u64::from(left.nodes)).map(member).collect();
         let place = |me: &Member| {
             let mut disk = Disk::new(nodes[..3].to_vec());
@@ -258,11 +255,7 @@ impl State {
         }
         for deed in deeds {
             match deed {
-                Deed::Save {
-                    number,
-                    vote,
-                    append,
-                } => {
+                Deed::Save { number, vote, append } => {
                     let place = Arc::make_mut(&mut self.places[at]);
                     place.disk.waiting.push_back(Write {
                         number: Some(number),
@@ -326,8 +319,7 @@ impl State {
         (from, to, &letter).hash(&mut hasher);
         let hash = hasher.finish();
         if let Err(place) = self.network.binary_search_by_key(&hash, |it| it.0) {
-            self.network
-                .insert(place, Arc::new((hash, from, to, letter)));
+            self.network.insert(place, Arc::new((hash, from, to, letter)));
         }
     }
 
@@ -357,8 +349,7 @@ impl State {
             self.promises.on_read(place.me, index, answered);
             let me = place.me;
             let has_items = place.disk.whole;
-            self.promises
-                .check(has_items, || format!("{me:?} serves without items"));
+            self.promises.check(has_items, || format!("{me:?} serves without items"));
         }
     }
 }
@@ -421,10 +412,8 @@ impl Model for Machine {
             };
             let stands = left.elections.first() == Some(&at) && !leads;
             let members = place.raft.members();
-            let is_vouched = serves
-                && place
-                    .voucher
-                    .is_some_and(|it| it.is_enough(place.me, members));
+            let is_vouched =
+                serves && place.voucher.is_some_and(|it| it.is_enough(place.me, members));
             let possible = [
                 (!place.disk.waiting.is_empty(), Action::Write(at)),
                 (stands, Action::Stand(at)),
@@ -443,8 +432,6 @@ impl Model for Machine {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("all is well", |_, state: &State| {
-            state.promises.wrong.is_none()
-        })]
+        vec![Property::always("all is well", |_, state: &State| state.promises.wrong.is_none())]
     }
 }

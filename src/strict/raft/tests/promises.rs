@@ -26,9 +26,7 @@ impl Promises {
     /// Each term has one leader.
     pub fn on_leader(&mut self, term: Term, member: Member) {
         let leader = *self.leaders.entry(term).or_insert(member);
-        self.check(leader == member, || {
-            format!("{leader:?} and {member:?} lead in term {term}")
-        });
+        self.check(leader == member, || format!("{leader:?} and {member:?} lead in term {term}"));
     }
 
     /// Members apply the same entries.
@@ -40,9 +38,7 @@ impl Promises {
         if let Command::Members(members) = &entry.command {
             let logs = members.voters.iter().filter(|it| members.logs.contains(it));
             let have_items = members.logs.is_empty() || 2 * logs.count() < members.voters.len();
-            self.check(have_items, || {
-                format!("no majority of {members:?} has items")
-            });
+            self.check(have_items, || format!("no majority of {members:?} has items"));
         }
         let known = self.committed.get(place).cloned();
         self.check(known.as_ref() == Some(entry), || {
@@ -61,9 +57,7 @@ impl Promises {
         let mut new = members.voters.iter().filter(is_new);
         if is_first && !members.outgoing.is_empty() {
             let empty = new.find(|voter| !whole.contains(voter)).copied();
-            self.check(empty.is_none(), || {
-                format!("{empty:?} has a vote and lacks items")
-            });
+            self.check(empty.is_none(), || format!("{empty:?} has a vote and lacks items"));
         }
     }
 

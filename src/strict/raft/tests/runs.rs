@@ -135,9 +135,7 @@ fn come_right(world: &mut World, wanted: &[usize]) {
     let messages = world.messages;
     world.run_until(world.now + 10_000);
     let is_quiet = world.is_quiet() && messages == world.messages;
-    world.promises.check(is_quiet, || {
-        "a group that has everything is not quiet".into()
-    });
+    world.promises.check(is_quiet, || "a group that has everything is not quiet".into());
 }
 
 /// What a run is about.

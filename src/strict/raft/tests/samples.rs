@@ -15,28 +15,12 @@ fn bodies() -> Vec<Body> {
             round: 7,
             rest: true,
         },
-        Body::Appended {
-            matched: 10,
-            refused: Some(12),
-            round: 7,
-            whole: true,
-            floor: 5,
-        },
-        Body::Ask {
-            last: (10, 1),
-            trial: true,
-            urged: false,
-        },
-        Body::Answer {
-            trial: false,
-            granted: true,
-        },
+        Body::Appended { matched: 10, refused: Some(12), round: 7, whole: true, floor: 5 },
+        Body::Ask { last: (10, 1), trial: true, urged: false },
+        Body::Answer { trial: false, granted: true },
         Body::Stand,
         Body::Knock,
-        Body::Dismissed {
-            member: member(1),
-            by: (10, 1),
-        },
+        Body::Dismissed { member: member(1), by: (10, 1) },
     ]
 }
 

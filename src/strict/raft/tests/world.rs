@@ -29,12 +29,7 @@ pub fn put(number: u64, size: usize) -> Command {
             state: None,
         },
         at_us: number,
-        answer: Answer {
-            name,
-            digest: 0,
-            sent_us: 0,
-            verdict: Verdict::NotFound,
-        },
+        answer: Answer { name, digest: 0, sent_us: 0, verdict: Verdict::NotFound },
     }))
 }
 
@@ -113,10 +108,8 @@ pub struct World {
 impl World {
     /// A group that was just founded on the first `voters` of these nodes.
     pub fn new(seed: u64, nodes: usize, voters: usize) -> Self {
-        let member = |place: usize| Member {
-            node: NodeId(place as u64 + 1),
-            life: place as u64 + 1,
-        };
+        let member =
+            |place: usize| Member { node: NodeId(place as u64 + 1), life: place as u64 + 1 };
         let founders: Vec<Member> = (0..voters).map(member).collect();
         let mut world = World {
             now: 0,
@@ -137,11 +130,7 @@ impl World {
             world.nodes.push(Node {
                 me: member(place),
                 raft: None,
-                disk: Disk::new(if is_founder {
-                    founders.clone()
-                } else {
-                    Vec::new()
-                }),
+                disk: Disk::new(if is_founder { founders.clone() } else { Vec::new() }),
                 run: 0,
                 is_up: true,
                 frozen_until: 0,
@@ -191,8 +180,7 @@ impl World {
     fn plan(&mut self, after: u64, node: usize, event: Event) {
         self.count += 1;
         let run = self.nodes[node].run;
-        self.events
-            .insert((self.now + after, self.count), (node, run, event));
+        self.events.insert((self.now + after, self.count), (node, run, event));
     }
 
     /// Makes the member of what its disk has.
@@ -320,14 +308,12 @@ impl World {
             })
         });
         let is_wish_safe =
-            self.nodes
-                .iter()
-                .all(|node| match node.raft.as_ref().map(|raft| &raft.role) {
-                    Some(Role::Leader(leading)) => {
-                        leading.wish.iter().all(|wish| survives(&wish.voters))
-                    }
-                    _ => true,
-                });
+            self.nodes.iter().all(|node| match node.raft.as_ref().map(|raft| &raft.role) {
+                Some(Role::Leader(leading)) => {
+                    leading.wish.iter().all(|wish| survives(&wish.voters))
+                }
+                _ => true,
+            });
         let is_known = self.nodes.iter().all(|node| node.is_up);
         if !is_safe || !is_wish_safe || !is_known {
             return;
@@ -460,17 +446,8 @@ impl World {
         for deed in deeds {
             self.tell(place, &deed);
             match deed {
-                Deed::Save {
-                    number,
-                    vote,
-                    append,
-                } => {
-                    let write = Write {
-                        number: Some(number),
-                        vote,
-                        append,
-                        ..Write::default()
-                    };
+                Deed::Save { number, vote, append } => {
+                    let write = Write { number: Some(number), vote, append, ..Write::default() };
                     self.write(place, write);
                 }
                 Deed::Send { to, message } => self.send(place, to, message),
@@ -540,10 +517,8 @@ impl World {
         if node.proposed.remove(&entry.index) {
             self.promises.on_answered(entry.index);
         }
-        let whole: Vec<Member> = (self.nodes.iter())
-            .filter(|node| node.disk.whole)
-            .map(|node| node.me)
-            .collect();
+        let whole: Vec<Member> =
+            (self.nodes.iter()).filter(|node| node.disk.whole).map(|node| node.me).collect();
         self.promises.on_voters(entry, &whole);
         self.promises.check(entry.index == expected, || {
             format!("node {place} applies {entry:?} instead of {expected}")

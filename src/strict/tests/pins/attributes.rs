@@ -41,10 +41,7 @@ fn steps() -> Vec<Step> {
 }
 
 fn path() -> Path {
-    Path {
-        attribute: "lines".into(),
-        steps: steps(),
-    }
+    Path { attribute: "lines".into(), steps: steps() }
 }
 
 fn operands() -> [Operand; 3] {
@@ -103,28 +100,16 @@ fn actions() -> Vec<Action> {
 }
 
 fn shape() -> Shape {
-    let key = |name: &str, type_name: &str| Key {
-        name: name.into(),
-        type_name: type_name.into(),
-    };
+    let key = |name: &str, type_name: &str| Key { name: name.into(), type_name: type_name.into() };
     let index = Index {
         name: "ByState".into(),
-        keys: Keys {
-            partition: key("state", "S"),
-            sort: None,
-        },
+        keys: Keys { partition: key("state", "S"), sort: None },
         is_local: false,
         shows: Some(vec!["total".into()]),
-        throughput: Some(Throughput {
-            reads: 5,
-            writes: 6,
-        }),
+        throughput: Some(Throughput { reads: 5, writes: 6 }),
     };
     Shape {
-        keys: Keys {
-            partition: key("pk", "S"),
-            sort: Some(key("sk", "N")),
-        },
+        keys: Keys { partition: key("pk", "S"), sort: Some(key("sk", "N")) },
         indexes: vec![index],
         expires_by: Some("until".into()),
     }
@@ -134,18 +119,10 @@ fn schema() -> Schema {
     Schema {
         shape: shape(),
         created_us: 1,
-        throughput: Some(Throughput {
-            reads: 2,
-            writes: 3,
-        }),
+        throughput: Some(Throughput { reads: 2, writes: 3 }),
         is_protected: true,
         tags: [("team".to_owned(), "shop".to_owned())].into(),
-        stream: Some(Stream {
-            view: "NEW_IMAGE".into(),
-            begun_us: 4,
-            is_on: true,
-            is_late: false,
-        }),
+        stream: Some(Stream { view: "NEW_IMAGE".into(), begun_us: 4, is_on: true, is_late: false }),
         expiry_changed_us: 5,
         shown: [("TableClass".to_owned(), "\"STANDARD\"".to_owned())].into(),
     }
@@ -196,9 +173,8 @@ pub(super) fn pin(pins: &mut Pins) {
     pins.variants("attribute-value", &values());
     pins.variants("path-step", &steps());
     pins.variants("operand", &operands());
-    let comparisons = [
-        Equal, Unequal, Less, AtMost, Greater, AtLeast, BeginsWith, Contains, HasType,
-    ];
+    let comparisons =
+        [Equal, Unequal, Less, AtMost, Greater, AtLeast, BeginsWith, Contains, HasType];
     pins.variants("comparison", &comparisons);
     pins.variants("condition-expression", &conditions());
     pins.variants("update-term", &terms());
@@ -216,10 +192,7 @@ pub(super) fn pin(pins: &mut Pins) {
     pins.values("edit", &actions().into_iter().map(edit).collect::<Vec<_>>());
     let report = Report {
         attributes: Some("{}".into()),
-        cost: Cost {
-            table: 100,
-            indexes: vec![("ByState".into(), 40)],
-        },
+        cost: Cost { table: 100, indexes: vec![("ByState".into(), 40)] },
     };
     pins.value("edit-report", &report);
 

@@ -14,10 +14,7 @@ use crate::request::{Name, Version};
 use crate::storage::{Ended, Fate, Lack, Mark, Note, Page, State, Vote};
 
 pub(crate) fn member(node: u64) -> Member {
-    Member {
-        node: NodeId(node),
-        life: 1_000 + node,
-    }
+    Member { node: NodeId(node), life: 1_000 + node }
 }
 
 fn members() -> Members {
@@ -54,28 +51,15 @@ fn changes() -> Vec<Change> {
 }
 
 fn write(change: Change) -> Arc<Write> {
-    Arc::new(Write {
-        key: key(),
-        change,
-        at_us: 3_000_000,
-        answer: stored_response(),
-    })
+    Arc::new(Write { key: key(), change, at_us: 3_000_000, answer: stored_response() })
 }
 
 fn dropped() -> Dropped {
-    Dropped {
-        table: TABLE,
-        at_us: 4_000_000,
-        keys: vec![key()],
-        is_last: false,
-    }
+    Dropped { table: TABLE, at_us: 4_000_000, keys: vec![key()], is_last: false }
 }
 
 fn adopted() -> Arc<Adopted> {
-    Arc::new(Adopted {
-        derivation: Arc::new(derivation()),
-        built: [KEY_PREFIX].into(),
-    })
+    Arc::new(Adopted { derivation: Arc::new(derivation()), built: [KEY_PREFIX].into() })
 }
 
 fn commands() -> Vec<Command> {
@@ -94,11 +78,7 @@ fn commands() -> Vec<Command> {
 
 /// One entry for each command, at indexes from 11 in term 2.
 pub(crate) fn entries() -> Vec<Entry> {
-    let entry = |(index, command)| Entry {
-        term: 2,
-        index,
-        command,
-    };
+    let entry = |(index, command)| Entry { term: 2, index, command };
     (11..).zip(commands()).map(entry).collect()
 }
 
@@ -121,12 +101,8 @@ pub(crate) fn mark() -> Mark {
 }
 
 pub(crate) fn page() -> Page {
-    let change_record = Note {
-        key: key(),
-        at: Version(301),
-        at_us: 1_000_000,
-        fate: Fate::Lives(Version(300)),
-    };
+    let change_record =
+        Note { key: key(), at: Version(301), at_us: 1_000_000, fate: Fate::Lives(Version(300)) };
     Page {
         state: state(),
         items: vec![(key(), item())],
@@ -141,20 +117,14 @@ pub(super) fn pin(pins: &mut Pins) {
     pins.variants("change", &changes());
     pins.variants("command", &commands());
     pins.values("entry", &entries());
-    let hard_state = Vote {
-        term: 2,
-        given_to: Some(member(1)),
-    };
+    let hard_state = Vote { term: 2, given_to: Some(member(1)) };
     pins.value("hard-state", &hard_state);
     pins.value("group-state", &state());
     let kinds = [Fate::Lives(Version(300)), Fate::Deleted, Fate::Ended];
     pins.variants("change-kind", &kinds);
     let progress = [
         Lack::Everything,
-        Lack::Items {
-            after: Some(key()),
-            until: 1,
-        },
+        Lack::Items { after: Some(key()), until: 1 },
         Lack::Answers { until: 2 },
         Lack::Entries { until: 3 },
     ];

@@ -126,9 +126,8 @@ fn strict_formats_match_release_0_3() {
     crate::groups::tests::samples::pin(&mut pins);
 
     let lines = PINNED.lines();
-    let mut pinned: BTreeMap<&str, &str> = lines
-        .map(|line| line.split_once(": ").expect("a name and its encoding"))
-        .collect();
+    let mut pinned: BTreeMap<&str, &str> =
+        lines.map(|line| line.split_once(": ").expect("a name and its encoding")).collect();
     let mut unpinned = String::new();
     for (name, encoded) in &pins.0 {
         match pinned.remove(name.as_str()) {

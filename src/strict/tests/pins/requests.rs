@@ -52,34 +52,17 @@ pub(crate) fn request(ask: Ask) -> Request {
 fn transaction_steps() -> Vec<Step> {
     let of = attempt_id();
     vec![
-        Step::Claim {
-            of,
-            ask: Ask::Get,
-            waits: true,
-        },
-        Step::Settle {
-            of,
-            committed: true,
-        },
-        Step::Ask {
-            of,
-            who: Who::Coordinator,
-        },
-        Step::Decide {
-            of,
-            decision: decision(),
-        },
+        Step::Claim { of, ask: Ask::Get, waits: true },
+        Step::Settle { of, committed: true },
+        Step::Ask { of, who: Who::Coordinator },
+        Step::Decide { of, decision: decision() },
         Step::Release { of },
         Step::Look,
     ]
 }
 
 fn operations() -> Vec<Ask> {
-    let following = || Following {
-        begin: Begin::After(Version(9)),
-        limit: 10,
-        max_bytes: 1_000,
-    };
+    let following = || Following { begin: Begin::After(Version(9)), limit: 10, max_bytes: 1_000 };
     let listing = |reverse| Listing {
         range: KeyRange::of_table(TABLE),
         reverse,
@@ -88,11 +71,7 @@ fn operations() -> Vec<Ask> {
         part: Part::States,
         background: !reverse,
     };
-    let part = transactions::Part {
-        partition: Partition(4),
-        key: key(),
-        ask: Ask::Get,
-    };
+    let part = transactions::Part { partition: Partition(4), key: key(), ask: Ask::Get };
     vec![
         Ask::Get,
         Ask::GetStale,
@@ -102,9 +81,7 @@ fn operations() -> Vec<Ask> {
             ends: Ends::At(5_000_000),
             condition: Condition::Absent,
         },
-        Ask::Delete {
-            condition: Condition::Exists,
-        },
+        Ask::Delete { condition: Condition::Exists },
         Ask::Operate {
             operation: Bytes::from_static(b"{}"),
             ends: Ends::Unchanged,
@@ -112,13 +89,8 @@ fn operations() -> Vec<Ask> {
         },
         Ask::List(listing(true)),
         Ask::Follow(following()),
-        Ask::Restore {
-            item: Box::new(item()),
-            keeps_version: true,
-        },
-        Ask::Check {
-            condition: Condition::Absent,
-        },
+        Ask::Restore { item: Box::new(item()), keeps_version: true },
+        Ask::Check { condition: Condition::Absent },
         Ask::Transact(Box::new(Transaction { parts: vec![part] })),
         Ask::Step(Box::new(Step::Look)),
         Ask::Drop,
@@ -132,19 +104,10 @@ pub(super) fn outcomes() -> Vec<Verdict> {
     let version = Version(300);
     vec![
         Verdict::Done { version },
-        Verdict::Unmet {
-            version: Some(version),
-        },
+        Verdict::Unmet { version: Some(version) },
         Verdict::NotFound,
-        Verdict::Operated {
-            version,
-            value: value(),
-            content_type: "text/plain".into(),
-        },
-        Verdict::NotOperated {
-            why: "below zero".into(),
-            is_wrong: true,
-        },
+        Verdict::Operated { version, value: value(), content_type: "text/plain".into() },
+        Verdict::NotOperated { why: "below zero".into(), is_wrong: true },
     ]
 }
 
@@ -166,37 +129,19 @@ fn rejections() -> Vec<Refusal> {
 }
 
 pub(crate) fn responses() -> Vec<Response> {
-    let changed = Changed {
-        key: key(),
-        at: Version(301),
-        at_us: 1_000_000,
-        left: Left::Ended,
-    };
+    let changed = Changed { key: key(), at: Version(301), at_us: 1_000_000, left: Left::Ended };
     vec![
         Response::Item(Some(item())),
-        Response::Written {
-            verdict: Verdict::NotFound,
-            present: Some(item()),
-        },
+        Response::Written { verdict: Verdict::NotFound, present: Some(item()) },
         Response::Refused(Refusal::Busy),
         Response::Listed(Listed {
             items: vec![(key(), item())],
             reached: Some(ItemKey::new(TABLE, b"bob", None)),
         }),
-        Response::Followed(Followed {
-            changes: vec![changed],
-            reached: Version(302),
-            done: true,
-        }),
-        Response::Transacted {
-            is_done: true,
-            answers: vec![None, Some(Response::Item(None))],
-        },
+        Response::Followed(Followed { changes: vec![changed], reached: Version(302), done: true }),
+        Response::Transacted { is_done: true, answers: vec![None, Some(Response::Item(None))] },
         Response::Decided(Some(Box::new(decision()))),
-        Response::Seen {
-            item: Some(item()),
-            at: Version(303),
-        },
+        Response::Seen { item: Some(item()), at: Version(303) },
         Response::Built(vec![KEY_PREFIX]),
     ]
 }
@@ -211,10 +156,7 @@ pub(super) fn pin(pins: &mut Pins) {
         Condition::Is(vec![Version(1), Version(300)]),
     ];
     pins.variants("precondition", &conditions);
-    pins.variants(
-        "list-projection",
-        &[Part::Heads, Part::Values, Part::States],
-    );
+    pins.variants("list-projection", &[Part::Heads, Part::Values, Part::States]);
     let starts = [Begin::Now, Begin::Start, Begin::After(Version(9))];
     pins.variants("feed-start", &starts);
     let images = [Left::Item(Box::new(item())), Left::Nothing, Left::Ended];

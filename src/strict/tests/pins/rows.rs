@@ -15,12 +15,7 @@ use crate::transactions::claim::{After, Claim};
 use crate::transactions::{Decision, Try};
 
 pub(super) fn attempt_id() -> Try {
-    Try {
-        name: Name(*b"transaction-0001"),
-        digest: 78,
-        home: Partition(5),
-        begun_us: 2_500_000,
-    }
+    Try { name: Name(*b"transaction-0001"), digest: 78, home: Partition(5), begun_us: 2_500_000 }
 }
 
 pub(super) fn decision() -> Decision {
@@ -48,51 +43,29 @@ pub(crate) fn derivation() -> Derivation {
     Derivation {
         table: TABLE,
         revision: 14,
-        history: Some(History {
-            shelf: Shelf(*b"prefix02"),
-            for_us: 15,
-        }),
+        history: Some(History { shelf: Shelf(*b"prefix02"), for_us: 15 }),
         indexes: vec![secondary_index(false), secondary_index(true)],
     }
 }
 
 fn outbox_records() -> Vec<Letter> {
-    let record = |(number, value)| Letter {
-        number: Version(number),
-        entry: key(),
-        value,
-    };
+    let record = |(number, value)| Letter { number: Version(number), entry: key(), value };
     [(16, Some(value())), (17, None)].map(record).into()
 }
 
 pub(super) fn chores() -> Vec<Chore> {
     vec![
-        Chore::Adopt {
-            built: Some(KEY_PREFIX),
-        },
-        Chore::Mend {
-            index: KEY_PREFIX,
-            stale: Some(key()),
-        },
-        Chore::Deliver {
-            from: Partition(6),
-            letters: outbox_records(),
-        },
-        Chore::Remove {
-            keys: vec![key()],
-            revision: 14,
-        },
+        Chore::Adopt { built: Some(KEY_PREFIX) },
+        Chore::Mend { index: KEY_PREFIX, stale: Some(key()) },
+        Chore::Deliver { from: Partition(6), letters: outbox_records() },
+        Chore::Remove { keys: vec![key()], revision: 14 },
     ]
 }
 
 fn pin_transactions(pins: &mut Pins) {
     let results = [After::Same, After::Gone, After::Item(item())];
     pins.variants("intent-result", &results);
-    let intents = results.map(|after| Claim {
-        of: attempt_id(),
-        before: Some(item()),
-        after,
-    });
+    let intents = results.map(|after| Claim { of: attempt_id(), before: Some(item()), after });
     pins.values("intent", &intents);
     pins.value("intent-row", &intents[0].lay(Some(1)));
     pins.value("intent-request-id", &attempt_id().claim(1));
@@ -107,10 +80,7 @@ fn pin_indexes(pins: &mut Pins) {
     let key_of_cursor = outbox::mark_key(Partition(6));
     pins.bytes("outbox-cursor-key", key_of_cursor.as_bytes());
     pins.value("key-prefix", &Shelf::of(&[b"index", b"by_email"]));
-    let entry = index::Entry {
-        key: key(),
-        item: Some(item()),
-    };
+    let entry = index::Entry { key: key(), item: Some(item()) };
     pins.value("index-entry", &entry);
     let document = Item {
         value: Bytes::from_static(br#"{"email":"a@example.org","day":-1.5}"#),

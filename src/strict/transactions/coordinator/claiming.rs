@@ -29,11 +29,7 @@ impl Coordinator {
     fn claim_one(&mut self, place: usize, means: &Means<'_>, deeds: &mut Vec<Deed>) {
         self.claims[place] = Claimed::Asked;
         let part = &self.parts[place];
-        let step = Step::Claim {
-            of: self.of,
-            ask: part.ask.clone(),
-            waits: self.round > 0,
-        };
+        let step = Step::Claim { of: self.of, ask: part.ask.clone(), waits: self.round > 0 };
         let item = (part.partition, part.key.clone());
         // The rest is for what has to be decided then.
         let timeout_ms = self.left_ms(means) * 4 / 5;
@@ -63,10 +59,11 @@ impl Coordinator {
         }
         self.claims[place] = match response {
             // Who repeats the question is not shown the item.
-            Response::Written {
-                verdict: Verdict::Done { version },
-                present: None,
-            } if self.is_picture && version > Version(0) => Claimed::Busy,
+            Response::Written { verdict: Verdict::Done { version }, present: None }
+                if self.is_picture && version > Version(0) =>
+            {
+                Claimed::Busy
+            }
             Response::Written { ref verdict, .. } if !verdict.is_refusal() => {
                 Claimed::Got(response)
             }
@@ -148,10 +145,7 @@ impl Coordinator {
             _ => self.left_ms(means).max(AFTERWARDS_MS),
         };
         let home = (self.of.home, self.of.home_key());
-        let step = Step::Decide {
-            of: self.of,
-            decision,
-        };
+        let step = Step::Decide { of: self.of, decision };
         let name = self.of.name;
         self.ask(About::Decision, home, (step, name), timeout_ms, deeds);
     }
@@ -199,10 +193,7 @@ impl Coordinator {
         let (committed, goes_on) = (decision.committed, decision.told.is_none());
         let is_released = committed && decision.items.is_empty();
         let response = match decision.told {
-            Some(answers) => Some(Response::Transacted {
-                is_done: committed,
-                answers,
-            }),
+            Some(answers) => Some(Response::Transacted { is_done: committed, answers }),
             None => committed.then(|| self.done()),
         };
         if let Some(response) = response {
@@ -232,10 +223,7 @@ impl Coordinator {
         let left: BTreeSet<usize> = (0..self.parts.len()).filter(may_be_claimed).collect();
         for place in &left {
             let part = &self.parts[*place];
-            let step = Step::Settle {
-                of: self.of,
-                committed,
-            };
+            let step = Step::Settle { of: self.of, committed };
             let item = (part.partition, part.key.clone());
             // Such names begin with the time, so that stores append them.
             let name = u128::from(means.time_us) << 64 | u128::from((means.dice)());
@@ -243,33 +231,21 @@ impl Coordinator {
             self.ask(About::Settle(*place), item, step, AFTERWARDS_MS, deeds);
         }
         let is_empty = left.is_empty();
-        self.phase = Phase::Settling {
-            left,
-            committed,
-            is_clean: true,
-            goes_on,
-        };
+        self.phase = Phase::Settling { left, committed, is_clean: true, goes_on };
         if is_empty {
             self.on_settled(means, deeds);
         }
     }
 
     pub(super) fn on_settled(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
-        let Phase::Settling {
-            committed,
-            is_clean,
-            goes_on,
-            ..
-        } = self.phase
-        else {
+        let Phase::Settling { committed, is_clean, goes_on, .. } = self.phase else {
             return;
         };
         self.phase = Phase::Over;
         if goes_on && !self.is_answered {
             let longest_ms = PAUSE_MS << self.round.min(MAX_DOUBLED);
-            self.phase = Phase::Resting {
-                until_ms: means.now_ms + 1 + (means.dice)() % longest_ms,
-            };
+            self.phase =
+                Phase::Resting { until_ms: means.now_ms + 1 + (means.dice)() % longest_ms };
         } else if committed && is_clean {
             self.phase = Phase::Releasing;
             let home = (self.of.home, self.of.home_key());
@@ -294,10 +270,7 @@ impl Coordinator {
     }
 
     pub(super) fn done(&self) -> Response {
-        Response::Transacted {
-            is_done: true,
-            answers: self.answers(),
-        }
+        Response::Transacted { is_done: true, answers: self.answers() }
     }
 
     /// What stood in the way. A picture is not shown in part.
@@ -322,10 +295,7 @@ impl Coordinator {
                 *answer = None;
             }
         }
-        Response::Transacted {
-            is_done: false,
-            answers,
-        }
+        Response::Transacted { is_done: false, answers }
     }
 
     /// Nobody knows what became of it.
@@ -342,10 +312,7 @@ pub(super) fn unreached() -> Response {
 /// Answers as they are remembered: whole if they are short, else without the items' values.
 fn short(mut answers: Vec<Option<Response>>) -> Vec<Option<Response>> {
     let value_bytes = |answer: &Option<Response>| match answer {
-        Some(Response::Written {
-            verdict: Verdict::Operated { value, .. },
-            ..
-        }) => value.len(),
+        Some(Response::Written { verdict: Verdict::Operated { value, .. }, .. }) => value.len(),
         _ => 0,
     };
     let is_long = answers.iter().map(value_bytes).sum::<usize>() > MAX_REMEMBERED_BYTES;

@@ -75,9 +75,7 @@ impl Model for Machine {
     }
 
     fn properties(&self) -> Vec<Property<Self>> {
-        vec![Property::always("all is well", |_, state: &State| {
-            state.wrong.is_none()
-        })]
+        vec![Property::always("all is well", |_, state: &State| state.wrong.is_none())]
     }
 }
 
@@ -103,11 +101,7 @@ fn check(bounds: Bounds, variants: &[Variant]) {
 #[test]
 #[ignore = "full tier"]
 fn two_transactions_and_a_reader_have_one_order() {
-    let bounds = Bounds {
-        pauses: 1,
-        reads: true,
-        ..BOUNDS
-    };
+    let bounds = Bounds { pauses: 1, reads: true, ..BOUNDS };
     check(bounds, &[Variant::ClaimReadAsOld, Variant::ClaimReadAsNew]);
 }
 
@@ -134,10 +128,7 @@ fn single_writes_and_strangers_break_no_transaction() {
 #[test]
 #[ignore = "full tier"]
 fn claims_end_for_their_own_transaction() {
-    let bounds = Bounds {
-        copies: 1,
-        ..BOUNDS
-    };
+    let bounds = Bounds { copies: 1, ..BOUNDS };
     check(bounds, &[Variant::ClaimSettledBlindly]);
 }
 
@@ -145,21 +136,13 @@ fn claims_end_for_their_own_transaction() {
 #[ignore = "full tier"]
 fn two_coordinators_of_one_transaction_agree() {
     let bounds = Bounds {
-        plans: &[
-            (3, Plan::Both("a")),
-            (3, Plan::Both("a")),
-            (4, Plan::Both("b")),
-        ],
+        plans: &[(3, Plan::Both("a")), (3, Plan::Both("a")), (4, Plan::Both("b"))],
         ..BOUNDS
     };
     check(bounds, &[Variant::AbortUnwritten]);
     // The first one needs no claims.
     let bounds = Bounds {
-        plans: &[
-            (3, Plan::First("a")),
-            (3, Plan::First("a")),
-            (4, Plan::Both("b")),
-        ],
+        plans: &[(3, Plan::First("a")), (3, Plan::First("a")), (4, Plan::Both("b"))],
         writes: 1,
         ..BOUNDS
     };
@@ -169,24 +152,15 @@ fn two_coordinators_of_one_transaction_agree() {
 #[test]
 #[ignore = "full tier"]
 fn what_is_forgotten_is_not_decided_anew() {
-    let bounds = Bounds {
-        plans: &[(1, Plan::Both("a"))],
-        strangers: 2,
-        ends: 1,
-        forgets: true,
-        ..BOUNDS
-    };
+    let bounds =
+        Bounds { plans: &[(1, Plan::Both("a"))], strangers: 2, ends: 1, forgets: true, ..BOUNDS };
     check(bounds, &[Variant::HomeGoesByTime, Variant::SleeperCommits]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn pictures_are_moments() {
-    let bounds = Bounds {
-        plans: &[(1, Plan::Both("a")), (2, Plan::Picture)],
-        writes: 1,
-        ..BOUNDS
-    };
+    let bounds = Bounds { plans: &[(1, Plan::Both("a")), (2, Plan::Picture)], writes: 1, ..BOUNDS };
     let variants = [Variant::PictureTakenOnce, Variant::PictureIgnoresClaims];
     check(bounds, &variants);
 }

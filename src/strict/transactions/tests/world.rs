@@ -152,9 +152,7 @@ impl Plan {
             key: key(item),
             ask,
         });
-        Transaction {
-            parts: parts.collect(),
-        }
+        Transaction { parts: parts.collect() }
     }
 }
 
@@ -223,16 +221,11 @@ impl State {
     fn act(&mut self, number: usize, deeds: Vec<Deed>) {
         for deed in deeds {
             match deed {
-                Deed::Ask {
-                    question, request, ..
-                } => self.send(Some((number, question)), request),
+                Deed::Ask { question, request, .. } => self.send(Some((number, question)), request),
                 Deed::Answer(response) => self.check_answer(number, &response),
             }
         }
-        if self.coordinators[number]
-            .as_ref()
-            .is_some_and(Coordinator::is_over)
-        {
+        if self.coordinators[number].as_ref().is_some_and(Coordinator::is_over) {
             self.coordinators[number] = None;
         }
     }
@@ -267,11 +260,7 @@ impl State {
             is_over,
             answer: kept.map(|kept| &kept.0),
             forgotten_us: self.forgotten_us,
-            now_us: if self.forgotten_us == 0 {
-                BEGUN_US
-            } else {
-                LATER_US
-            },
+            now_us: if self.forgotten_us == 0 { BEGUN_US } else { LATER_US },
             next: Version(self.version + 1),
             ran: None,
             is_silent: true,
@@ -393,10 +382,7 @@ impl State {
             answers.push(self.carry_out(&alone, false));
         }
         self.commit(&of);
-        Response::Transacted {
-            is_done: true,
-            answers,
-        }
+        Response::Transacted { is_done: true, answers }
     }
 
     fn tell_answer(&mut self, who: Option<(usize, Question)>, response: Response) {
@@ -518,10 +504,7 @@ impl State {
             row.answers.clear();
         }
         let keys: Vec<ItemKey> = self.rows.keys().cloned().collect();
-        for home in keys
-            .into_iter()
-            .filter(|key| key.table() == super::super::HOMES)
-        {
+        for home in keys.into_iter().filter(|key| key.table() == super::super::HOMES) {
             let mut read = request(0, Ask::Get);
             read.key = home;
             self.carry_out(&read, true);
@@ -541,22 +524,14 @@ impl State {
             self.moments.push(self.truth.clone());
         }
         let now = self.truth[0].clone();
-        if let Some((_, values)) = self
-            .slow
-            .as_mut()
-            .filter(|(_, values)| !values.contains(&now))
-        {
+        if let Some((_, values)) = self.slow.as_mut().filter(|(_, values)| !values.contains(&now)) {
             values.push(now);
         }
     }
 }
 
 fn means(now_ms: u64, dice: &mut dyn FnMut() -> u64) -> Means<'_> {
-    Means {
-        now_ms,
-        time_us: BEGUN_US,
-        dice,
-    }
+    Means { now_ms, time_us: BEGUN_US, dice }
 }
 
 /// A request that is no coordinator's.

@@ -6,10 +6,7 @@ use crate::secret::{Secrets, Shared};
 
 /// A node's closure: its mode, and the secrets that it holds.
 fn closure(mode: Mode, secrets: &[u8]) -> Closure {
-    let lines: Vec<String> = secrets
-        .iter()
-        .map(|byte| Secrets::one([*byte; 32]).line())
-        .collect();
+    let lines: Vec<String> = secrets.iter().map(|byte| Secrets::one([*byte; 32]).line()).collect();
     let file = tempfile::NamedTempFile::new().expect("a file");
     std::fs::write(file.path(), lines.join("\n")).expect("written");
     let secrets = (!secrets.is_empty()).then(|| Secrets::read(file.path()).expect("secrets"));
@@ -62,9 +59,7 @@ fn who_holds_only_a_deleted_secret_is_not_heard_any_more() {
     let shared = Shared::new(Secrets::one([1; 32]));
     let a = Closure::new(Mode::Enforce, Some(shared.clone()));
     world.closures.insert("a".into(), a);
-    world
-        .closures
-        .insert("b".into(), closure(Mode::Enforce, &[1]));
+    world.closures.insert("b".into(), closure(Mode::Enforce, &[1]));
     world.start("a");
     world.start("b");
     world.send("b", "a", probe(1));
@@ -72,12 +67,8 @@ fn who_holds_only_a_deleted_secret_is_not_heard_any_more() {
     assert!(shared.replace(Secrets::one([2; 32])));
     world.send("b", "a", probe(2));
     world.take_when("b", &|inputs| {
-        let is_over = |input: &Input| {
-            matches!(
-                input,
-                Input::Disconnected { .. } | Input::Undelivered { .. }
-            )
-        };
+        let is_over =
+            |input: &Input| matches!(input, Input::Disconnected { .. } | Input::Undelivered { .. });
         inputs.iter().any(is_over)
     });
     assert!(world.take_when("a", &|_| true).is_empty());
@@ -88,9 +79,7 @@ fn who_holds_only_a_deleted_secret_is_not_heard_any_more() {
 fn a_proof_is_good_once() {
     let mut world = OnSockets::default();
     let secrets = Secrets::one([1; 32]);
-    world
-        .closures
-        .insert("b".into(), closure(Mode::Enforce, &[1]));
+    world.closures.insert("b".into(), closure(Mode::Enforce, &[1]));
     world.start("b");
     let nonce = "00".repeat(16);
     let first = offer("a", "none", "3,4")
@@ -133,9 +122,7 @@ fn a_proof_is_good_once() {
     // The right proof, on the connection that was asked for it.
     let mut stream = connect_raw(&world, "b", &first);
     let asked = read_answer(&mut stream);
-    let nonce = asked
-        .lines()
-        .find_map(|line| line.strip_prefix("kinfold-nonce: "));
+    let nonce = asked.lines().find_map(|line| line.strip_prefix("kinfold-nonce: "));
     let nonce = data_encoding::HEXLOWER.decode(nonce.expect("one").as_bytes());
     let nonce = nonce.expect("hex");
     let parts = std::array::from_fn::<&[u8], 10, _>(|place| match place {
@@ -143,9 +130,7 @@ fn a_proof_is_good_once() {
         _ => parts[place],
     });
     let proof = data_encoding::HEXLOWER.encode(&secrets.prove(&parts)[0]);
-    stream
-        .write_all(second(&proof).as_bytes())
-        .expect("it reads");
+    stream.write_all(second(&proof).as_bytes()).expect("it reads");
     let answer = read_answer(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 101 "), "{answer}");
 }

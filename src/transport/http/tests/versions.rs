@@ -14,12 +14,7 @@ fn versions_are_agreed_on_or_refused() {
     oldest.store(NEWEST, Ordering::Relaxed);
     world.expect_refused("old", "new");
     world.expect_refused("new", "old");
-    for (from, to) in [
-        ("old", "both"),
-        ("both", "old"),
-        ("new", "both"),
-        ("both", "new"),
-    ] {
+    for (from, to) in [("old", "both"), ("both", "old"), ("new", "both"), ("both", "new")] {
         world.send(from, to, probe(1));
         let inputs = world.take_when(to, &|inputs| !inputs.is_empty());
         assert!(matches!(inputs[..], [Input::Peer { .. }]), "{inputs:?}");
@@ -36,10 +31,7 @@ fn a_connection_ends_when_the_cluster_outgrows_it() {
     world.start_with("old", FIRST);
     world.start("new");
     world.send("new", "old", probe(1));
-    assert_eq!(
-        world.take_when("old", &|inputs| !inputs.is_empty()).len(),
-        1
-    );
+    assert_eq!(world.take_when("old", &|inputs| !inputs.is_empty()).len(), 1);
     let oldest = &world.nodes["new"].transport.shared.identity.oldest;
     oldest.store(NEWEST, Ordering::Relaxed);
     world.send("new", "old", probe(2));

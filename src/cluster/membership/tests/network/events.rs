@@ -18,23 +18,14 @@ impl Network {
         let now_ms = self.now_ms;
         let now_us = self.wall_us(name);
         let host = self.hosts.get_mut(name).expect("listed");
-        let Some(node) = host
-            .running
-            .as_mut()
-            .filter(|_| host.asleep_until_ms <= now_ms)
-        else {
+        let Some(node) = host.running.as_mut().filter(|_| host.asleep_until_ms <= now_ms) else {
             return;
         };
         let out = node.tick(now_ms, now_us, &mut self.dice);
         // This sends probes, as the machine around the membership does.
         let due = node.detector_mut().due_probes(now_ms).into_iter();
         let probes: Vec<(NodeId, Address)> = due
-            .map(|to| {
-                (
-                    to,
-                    node.address(to).expect("only members are probed").clone(),
-                )
-            })
+            .map(|to| (to, node.address(to).expect("only members are probed").clone()))
             .collect();
         self.carry_out(name, out);
         for (to, address) in probes {
@@ -62,12 +53,7 @@ impl Network {
                     out.extend(node.on_synced(version, digest));
                 } else {
                     let name = name.to_owned();
-                    let done = Event::Transferred {
-                        name,
-                        life,
-                        version,
-                        digest,
-                    };
+                    let done = Event::Transferred { name, life, version, digest };
                     self.plan(transfer_ms, done);
                 }
             }
@@ -80,8 +66,7 @@ impl Network {
     }
 
     pub(super) fn plan(&mut self, after_ms: u64, event: Event) {
-        self.queue
-            .push(Reverse((self.now_ms + after_ms, self.next_event)));
+        self.queue.push(Reverse((self.now_ms + after_ms, self.next_event)));
         self.events.insert(self.next_event, event);
         self.next_event += 1;
     }
@@ -89,11 +74,9 @@ impl Network {
     pub(super) fn carry_out(&mut self, name: &str, out: Vec<Gossip>) {
         for gossip in out {
             match gossip {
-                Gossip::Send {
-                    to,
-                    address,
-                    message,
-                } => self.send(name, to, address, &Message::Gossip(message)),
+                Gossip::Send { to, address, message } => {
+                    self.send(name, to, address, &Message::Gossip(message))
+                }
                 Gossip::Contact { address, message } => {
                     self.send(name, NodeId(0), address, &Message::Gossip(message));
                 }
@@ -104,12 +87,7 @@ impl Network {
                     assert_eq!(node.revision(), revision);
                     self.plan(
                         self.disk_ms,
-                        Event::Stored {
-                            name: name.into(),
-                            life,
-                            revision,
-                            bytes,
-                        },
+                        Event::Stored { name: name.into(), life, revision, bytes },
                     );
                 }
                 Gossip::RenewIncarnation => self.host(name).renewals += 1,
@@ -125,9 +103,7 @@ impl Network {
         let listener = self.listener(&address);
         let across = |side: &[String]| {
             let inside = |name: &str| side.iter().any(|member| member == name);
-            listener
-                .as_deref()
-                .is_some_and(|other| inside(name) != inside(other))
+            listener.as_deref().is_some_and(|other| inside(name) != inside(other))
         };
         if !self.side.is_empty() && across(&self.side) {
             return;
@@ -135,12 +111,7 @@ impl Network {
         let delay_ms = 1 + (self.dice)() % self.faults.longest_ms;
         if listener.is_none() {
             let life = self.hosts[name].life;
-            let refused = Event::Refused {
-                name: name.into(),
-                life,
-                to,
-                bytes,
-            };
+            let refused = Event::Refused { name: name.into(), life, to, bytes };
             self.plan(delay_ms, refused);
             return;
         }
@@ -162,32 +133,19 @@ impl Network {
 
     pub(super) fn listener(&self, address: &Address) -> Option<String> {
         let listens = |host: &Host| host.running.is_some() && host.identity.address == *address;
-        self.hosts
-            .iter()
-            .find(|(_, host)| listens(host))
-            .map(|(name, _)| name.clone())
+        self.hosts.iter().find(|(_, host)| listens(host)).map(|(name, _)| name.clone())
     }
 
     pub(super) fn happen(&mut self, event: Event) {
         let now_ms = self.now_ms;
         match event {
-            Event::Arrive {
-                from,
-                from_name,
-                address,
-                bytes,
-            } => {
+            Event::Arrive { from, from_name, address, bytes } => {
                 let Some(name) = self.listener(&address) else {
                     return;
                 };
                 let asleep_until_ms = self.hosts[&name].asleep_until_ms;
                 if asleep_until_ms > now_ms {
-                    let later = Event::Arrive {
-                        from,
-                        from_name,
-                        address,
-                        bytes,
-                    };
+                    let later = Event::Arrive { from, from_name, address, bytes };
                     self.plan(asleep_until_ms - now_ms + 1, later);
                     return;
                 }
@@ -208,12 +166,7 @@ impl Network {
                     Message::ProbeAnswer => node.on_heard(from, now_ms),
                 }
             }
-            Event::Refused {
-                name,
-                life,
-                to,
-                bytes,
-            } => {
+            Event::Refused { name, life, to, bytes } => {
                 let host = self.host(&name);
                 if let Some(node) = host.running.as_mut().filter(|_| host.life == life) {
                     let round = match postcard::from_bytes(&bytes) {
@@ -223,12 +176,7 @@ impl Network {
                     node.on_undelivered(to, round, now_ms);
                 }
             }
-            Event::Stored {
-                name,
-                life,
-                revision,
-                bytes,
-            } => {
+            Event::Stored { name, life, revision, bytes } => {
                 let host = self.host(&name);
                 if host.life != life || host.running.is_none() {
                     return;
@@ -238,12 +186,7 @@ impl Network {
                 let out = node.on_persisted(revision, now_ms);
                 self.carry_out(&name, out);
             }
-            Event::Transferred {
-                name,
-                life,
-                version,
-                digest,
-            } => {
+            Event::Transferred { name, life, version, digest } => {
                 let host = self.host(&name);
                 if let Some(node) = host.running.as_mut().filter(|_| host.life == life) {
                     let out = node.on_synced(version, digest);

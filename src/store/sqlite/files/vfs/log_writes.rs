@@ -190,11 +190,7 @@ unsafe extern "C" fn write(
         if !waiting(file).takes(bytes, at) {
             return LAYER.usual().xWrite.expect("checked")(file, data, amount, at);
         }
-        if waiting(file).take(bytes, at) {
-            flush(file)
-        } else {
-            ffi::SQLITE_OK
-        }
+        if waiting(file).take(bytes, at) { flush(file) } else { ffi::SQLITE_OK }
     }
 }
 
@@ -259,10 +255,7 @@ mod tests {
         let page = vec![7; PAGE_BYTES as usize];
         let mut at = LOG_HEADER_BYTES;
         assert!(!waiting.takes(&[0; LOG_HEADER_BYTES as usize], 0));
-        assert!(
-            !waiting.takes(&page, at + FRAME_HEADER_BYTES as i64),
-            "no header"
-        );
+        assert!(!waiting.takes(&page, at + FRAME_HEADER_BYTES as i64), "no header");
         for frame in 0..3 {
             let header = header(frame == 2);
             assert!(waiting.takes(&header, at));

@@ -20,15 +20,10 @@ use super::Layer;
 use crate::held::Held;
 
 /// The layer.
-pub static LAYER: Layer = Layer::new(
-    c"kinfold-paced",
-    ffi::SQLITE_OPEN_MAIN_DB,
-    open,
-    |methods| {
-        methods.xClose = Some(close);
-        methods.xWrite = Some(write);
-    },
-);
+pub static LAYER: Layer = Layer::new(c"kinfold-paced", ffi::SQLITE_OPEN_MAIN_DB, open, |methods| {
+    methods.xClose = Some(close);
+    methods.xWrite = Some(write);
+});
 
 /// How much is copied before the checkpoint waits for the disk. The sync of a log has no more than
 /// this before it in the disk's queue: a millisecond or so.
@@ -71,10 +66,7 @@ impl Pace {
 pub fn pace(connection: &mut Connection, flush: Flush) {
     // SAFETY: the layer's own data are a `Pace`.
     if let Some(pace) = unsafe { LAYER.of_database::<Pace>(connection) } {
-        *pace = Pace {
-            flush: Some(flush),
-            ..Pace::default()
-        };
+        *pace = Pace { flush: Some(flush), ..Pace::default() };
     }
 }
 

@@ -48,9 +48,7 @@ fn change_began(state: &mut State) {
     settled(state);
     let mut deeds = Vec::new();
     let place = Arc::make_mut(&mut state.places[0]);
-    place
-        .raft
-        .change_members(NOW_MS, &Members::of(vec![place.me]), &mut deeds);
+    place.raft.change_members(NOW_MS, &Members::of(vec![place.me]), &mut deeds);
     state.act(0, deeds);
     state.happen(&Action::Write(0));
     state.network.clear();
@@ -84,10 +82,7 @@ fn lend_vote(state: &mut State, logs: &[usize]) {
 fn vote_was_lent(state: &mut State) {
     lend_vote(state, &[3]);
     let members = state.places[0].raft.members();
-    assert!(
-        members.outgoing.is_empty() && members.logs.len() == 1,
-        "{members:?}"
-    );
+    assert!(members.outgoing.is_empty() && members.logs.len() == 1, "{members:?}");
     state.network.clear();
     state.happen(&Action::Crash(0));
 }
@@ -99,11 +94,7 @@ fn two_votes_were_lent(state: &mut State) {
 
 /// Visits all states, and returns what is wrong in the nearest one where something is.
 fn search(bounds: Bounds, prologue: fn(&mut State), broken: Option<Variant>) -> Option<String> {
-    let machine = Machine {
-        bounds,
-        prologue,
-        broken,
-    };
+    let machine = Machine { bounds, prologue, broken };
     let checker = machine.checker().spawn_bfs().join();
     println!(
         "{bounds:?}, {broken:?}: {} states, {} deep",
@@ -137,10 +128,7 @@ const NO_CLIENTS: Bounds = Bounds {
 #[test]
 #[ignore = "full tier"]
 fn members_that_crash_break_no_promise() {
-    let bounds = Bounds {
-        crashes: 1,
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { crashes: 1, ..NO_CLIENTS };
     let variants = [Variant::VoteBeforeSync, Variant::EntryBeforeSync];
     check(bounds, nothing, &variants);
 }
@@ -148,34 +136,21 @@ fn members_that_crash_break_no_promise() {
 #[test]
 #[ignore = "full tier"]
 fn what_was_answered_is_seen_by_the_next_leader() {
-    let bounds = Bounds {
-        writer: Some(0),
-        reader: Some(1),
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { writer: Some(0), reader: Some(1), ..NO_CLIENTS };
     check(bounds, settled, &[Variant::LeaderServesEarly]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn what_was_answered_is_seen_by_the_last_leader() {
-    let bounds = Bounds {
-        writer: Some(1),
-        reader: Some(0),
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { writer: Some(1), reader: Some(0), ..NO_CLIENTS };
     check(bounds, settled, &[Variant::ReadUnconfirmed]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn one_poll_is_enough_for_what_was_answered() {
-    let bounds = Bounds {
-        crashes: 1,
-        writer: Some(1),
-        poller: Some(0),
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { crashes: 1, writer: Some(1), poller: Some(0), ..NO_CLIENTS };
     check(bounds, settled, &[Variant::TermsUncounted]);
 }
 
@@ -183,23 +158,14 @@ fn one_poll_is_enough_for_what_was_answered() {
 #[test]
 #[ignore = "full tier"]
 fn old_entries_are_committed_by_new_ones() {
-    let bounds = Bounds {
-        elections: &[0, 2, 0, 0, 2],
-        crashes: 2,
-        writer: Some(0),
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { elections: &[0, 2, 0, 0, 2], crashes: 2, writer: Some(0), ..NO_CLIENTS };
     check(bounds, leaders_took_turns, &[Variant::OldTermCounted]);
 }
 
 #[test]
 #[ignore = "full tier"]
 fn members_change_by_the_will_of_the_old_and_the_new() {
-    let bounds = Bounds {
-        elections: &[0, 0, 2],
-        crashes: 1,
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { elections: &[0, 0, 2], crashes: 1, ..NO_CLIENTS };
     let variants = [Variant::NewVotersAlone, Variant::ChangeBeforeTerm];
     check(bounds, change_began, &variants);
 }
@@ -207,13 +173,8 @@ fn members_change_by_the_will_of_the_old_and_the_new() {
 #[test]
 #[ignore = "full tier"]
 fn a_vote_that_is_lent_counts_once() {
-    let bounds = Bounds {
-        elections: &[0, 0, 1],
-        votes_alone: true,
-        crashes: 1,
-        nodes: 4,
-        ..NO_CLIENTS
-    };
+    let bounds =
+        Bounds { elections: &[0, 0, 1], votes_alone: true, crashes: 1, nodes: 4, ..NO_CLIENTS };
     check(bounds, vote_was_lent, &[Variant::VoteCountsTwice]);
 }
 
@@ -234,10 +195,6 @@ fn who_keeps_the_log_alone_serves_nobody() {
 #[test]
 #[ignore = "full tier"]
 fn a_majority_has_items() {
-    let bounds = Bounds {
-        elections: &[0, 1],
-        nodes: 4,
-        ..NO_CLIENTS
-    };
+    let bounds = Bounds { elections: &[0, 1], nodes: 4, ..NO_CLIENTS };
     check(bounds, two_votes_were_lent, &[Variant::LogMajority]);
 }

@@ -61,10 +61,7 @@ impl World {
         if self.nodes[place].copies != copies {
             return;
         }
-        let write = Write {
-            whole: Some(true),
-            ..Write::default()
-        };
+        let write = Write { whole: Some(true), ..Write::default() };
         self.write(place, write);
     }
 
@@ -109,10 +106,7 @@ impl World {
             self.nodes[target].keeps_log = Some(keeps_log);
             let after = self.roll(100);
             let unless = self.nodes[place].disk.applied;
-            let fill = Event::Fill {
-                from: place,
-                unless,
-            };
+            let fill = Event::Fill { from: place, unless };
             self.plan(after, target, fill);
         }
     }
