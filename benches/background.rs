@@ -1,18 +1,18 @@
-//! What clients notice of a node's background work.
+//! Measures the effect of background work on client latency.
 //!
-//! Run with `cargo bench --features bench --bench background`, and `-- --help` for the flags. Three
-//! real nodes carry an open loop of gets and puts at half of what they can do
-//! (`kinfold bench` sends it to two of them). Then something befalls the third, or all, and
-//! the same load is measured while they work on that: trees derived from the rows, hints
-//! handed over to a node that is back, a wiped node filled, deletions reaped, expired items
-//! removed, a fourth node that joins. Printed: the tails of latency without and with that work, in turns in
-//! one run, how much of it was done meanwhile, and the largest write-ahead log that any
-//! node had. Of several rounds the median is shown, and of their ratios the middle half,
-//! too: where that is wide, the machine says nothing about the median. The goal is a p99
-//! at most a fifth longer.
+//! Run with `cargo bench --features bench --bench background`; add `-- --help` for the flags.
+//! `kinfold bench` sends an open-loop load of gets and puts, at half of peak throughput, to two of
+//! three real nodes. The same load is then measured during one kind of background work: Merkle tree
+//! building, hinted handoff, rebuilding a wiped node, tombstone GC, TTL removal or a fourth node
+//! joining.
 //!
-//! Not told apart: what work costs because nodes, clients and all share this machine's
-//! cores. On a machine for each node it costs less.
+//! Measurements with and without the work alternate within one run. The output shows tail
+//! latencies, the amount of work done and the largest WAL on any node. Values are medians over the
+//! rounds. Ratios also show the interquartile range; if that is wide, the machine is too noisy. The
+//! goal is a p99 increase of at most 20%.
+//!
+//! Nodes and clients share this machine's cores, so the effect is smaller with one machine per
+//! node.
 
 mod common;
 #[path = "background/work.rs"]
@@ -37,50 +37,50 @@ use serde_json::Value;
 use tokio::time::{Instant, sleep};
 use work::Work;
 
-/// The node that misfortune strikes; clients ask the others.
+/// Index of the node that is killed or wiped. Clients use the other nodes.
 const STRUCK: usize = 2;
-/// How long background work may take to begin, or to end.
+/// Maximum time to wait for background work to start or finish.
 const PATIENCE: Duration = Duration::from_secs(300);
-/// How often is looked.
 const GLANCE: Duration = Duration::from_millis(50);
-/// How many items are deleted to be reaped.
+/// Number of items deleted to create work for tombstone GC.
 const DELETIONS: u64 = 20_000;
-/// How many items expire: what three nodes remove in some ten seconds at least.
+/// Number of items written with a TTL: enough to keep three nodes removing them for at least ten
+/// seconds or so.
 const EXPIRIES: usize = 60_000;
-/// How many writes a second a limited table may take, and how many times that a greedy client
-/// asks for. One who keeps to the share is what that is compared with.
+/// Writes per second allowed on the rate-limited table. A greedy client sends `OVERLOAD_FACTOR`
+/// times as many; the baseline client stays within the limit.
 const SHARE: u32 = 200;
 const GREED: u32 = 10;
 
-/// Measures what clients notice of background work
+/// Measure the effect of background work on client latency
 #[derive(Parser, Debug)]
 struct Args {
-    /// How long each measurement lasts, in seconds
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 8)]
     seconds: u64,
-    /// How many items there are, on each node
+    /// Number of items on each node
     #[arg(long, default_value_t = 200_000)]
     keys: u64,
-    /// The share of what a closed loop gets that is asked for
+    /// Offered load, as a fraction of peak closed-loop throughput
     #[arg(long, default_value_t = 0.5)]
     load: f64,
-    /// What the nodes are told of `background_percent`
+    /// Value of the `background_percent` setting on all nodes
     #[arg(long, default_value_t = DEFAULT_BACKGROUND_PERCENT)]
     percent: u32,
-    /// How often each work is measured, with and without
+    /// Number of measurement pairs (without and with the work)
     #[arg(long, default_value_t = 2)]
     rounds: usize,
-    /// Which work
+    /// Kinds of background work to measure
     #[arg(long, value_enum, value_delimiter = ',', default_values = ["trees", "hints", "filling", "reaping", "expiring", "join"])]
     work: Vec<Work>,
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_kinfold"))]
     server: PathBuf,
-    /// What `cargo bench` passes along
+    /// Set by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Latencies in microseconds.
+/// Latency percentiles in microseconds.
 #[derive(Clone, Copy, Default, Debug)]
 struct Tails {
     p50: f64,
@@ -92,20 +92,20 @@ struct Tails {
 struct Figures {
     gets: Tails,
     puts: Tails,
-    /// Processor time of all nodes, in seconds a second.
+    /// Total CPU use of all nodes, in cores.
     cores: f64,
-    /// How much of the work was done.
+    /// Amount of background work completed during the measurement.
     done: f64,
 }
 
-/// The cluster, and what is asked of it.
+/// The benchmark's cluster and load parameters.
 struct Lab<'a> {
     args: &'a Args,
     keys: u64,
     servers: Servers,
-    /// Gets and puts a second.
+    /// Offered load in requests per second: `[gets, puts]`.
     rates: [f64; 2],
-    /// What goes on until it is ended: backups, or a greedy client.
+    /// A process that runs until it is stopped: a backup or restore loop, or a rate-limited client.
     helper: Option<Child>,
 }
 
@@ -119,7 +119,7 @@ impl Drop for Lab<'_> {
 async fn main() -> anyhow::Result<()> {
     let args = Args::parse();
     if !args.bench {
-        // `cargo test` runs benches too, without this flag.
+        // `cargo test` also runs benchmarks, but without `--bench`; do nothing then.
         return Ok(());
     }
     let mut table = Table::new();
@@ -135,7 +135,7 @@ async fn main() -> anyhow::Result<()> {
         let Measured { rounds, log_bytes } = match measure(&args, work).await {
             Ok(measured) => measured,
             Err(error) => {
-                // What the others came to is not lost for it.
+                // Continue, so that the other measurements are still reported.
                 eprintln!("{work:?} was not measured: {error:#}");
                 failed = true;
                 continue;
@@ -175,7 +175,7 @@ fn milliseconds(us: f64) -> String {
     format!("{:.1} ms", us / 1000.0)
 }
 
-/// Figures without and with a work, by round, and the largest log meanwhile.
+/// Each round's stats without and with the background work, and the largest WAL size seen.
 struct Measured {
     rounds: Vec<(Figures, Figures)>,
     log_bytes: u64,
@@ -196,7 +196,7 @@ async fn measure(args: &Args, work: Work) -> anyhow::Result<Measured> {
     for (rate, workload) in [(0, "get"), (1, "put")] {
         let seconds = &args.seconds.to_string();
         let best = lab.bench(workload, None, &["--no-load", "--seconds", seconds]).await?;
-        // Together they are one load: half of each share.
+        // Gets and puts run concurrently, so each gets half of the load fraction.
         let per_second = best["total"]["per_second"].as_f64().context("a rate")?;
         lab.rates[rate] = per_second * args.load / 2.0;
     }
@@ -233,7 +233,7 @@ async fn measure(args: &Args, work: Work) -> anyhow::Result<Measured> {
     Ok(Measured { rounds, log_bytes: largest.load(Ordering::Relaxed) })
 }
 
-/// The latencies that are shown, in this order.
+/// Accessors for the latency columns, in display order.
 const TAILS: [fn(&Figures) -> f64; 6] = [
     |figures| figures.gets.p50,
     |figures| figures.gets.p99,
@@ -243,14 +243,14 @@ const TAILS: [fn(&Figures) -> f64; 6] = [
     |figures| figures.puts.p999,
 ];
 
-/// The middle of the lower half, the median and the middle of the upper half.
+/// Returns the first quartile, median and third quartile.
 fn quartiles(all: &mut [f64]) -> (f64, f64, f64) {
     all.sort_by(f64::total_cmp);
     let at = |part: f64| all[(part * (all.len() - 1) as f64).round() as usize];
     (at(0.25), at(0.5), at(0.75))
 }
 
-/// Of each figure the median.
+/// Returns the field-wise median of several measurements.
 fn median_of<'a>(all: impl Iterator<Item = &'a Figures> + Clone) -> Figures {
     let of = |field: &dyn Fn(&Figures) -> f64| {
         let mut values: Vec<f64> = all.clone().map(field).collect();
@@ -269,11 +269,11 @@ fn median_of<'a>(all: impl Iterator<Item = &'a Figures> + Clone) -> Figures {
     }
 }
 
-/// Keeps the size of the largest log.
+/// Polls the nodes' WAL files and records the largest size.
 async fn watch_logs(data: PathBuf, largest: Arc<AtomicU64>) {
     loop {
         for name in NAMES.iter().chain(&["d"]) {
-            // A folder that is being wiped or is not there yet has no logs.
+            // Ignore errors: a data directory may be missing during a wipe or before a join.
             for file in std::fs::read_dir(data.join(name)).into_iter().flatten().flatten() {
                 let is_log = file.file_name().to_string_lossy().ends_with("-wal");
                 if is_log && let Ok(metadata) = file.metadata() {
@@ -286,7 +286,7 @@ async fn watch_logs(data: PathBuf, largest: Arc<AtomicU64>) {
 }
 
 impl Lab<'_> {
-    /// Runs `kinfold bench` against the nodes that nothing befalls.
+    /// Runs `kinfold bench` against the healthy nodes and returns its JSON report.
     async fn bench(
         &self,
         workload: &str,
@@ -309,7 +309,7 @@ impl Lab<'_> {
         Ok(serde_json::from_slice(&output.stdout)?)
     }
 
-    /// The load, at its rates.
+    /// Runs the get and put loads concurrently at their target rates, and returns the stats.
     async fn figures(&self, work: Work) -> anyhow::Result<Figures> {
         let before = (self.servers.cpu_seconds()?, self.sum(work.metric()).await?, Instant::now());
         let seconds = (self.args.seconds * work.stretch()).to_string();
@@ -328,7 +328,7 @@ impl Lab<'_> {
         })
     }
 
-    /// A metric of all nodes that answer, together.
+    /// Sums a metric over all reachable nodes.
     async fn sum(&self, metric: &str) -> anyhow::Result<f64> {
         let mut sum = 0.0;
         for address in &self.servers.addresses {
@@ -344,8 +344,8 @@ impl Lab<'_> {
         Ok(sum)
     }
 
-    /// Ends when nothing is under way any more that this program can see. Where deletions
-    /// are to be reaped the rows are gone through all the time, without and with them.
+    /// Waits until no background work metric changes. Tree building is ignored in the tombstone GC
+    /// and TTL scenarios, where row scans run continuously.
     async fn rest(&self, work: Work) -> anyhow::Result<()> {
         self.servers.ready().await;
         let mut works = Work::value_variants().to_vec();
@@ -367,7 +367,8 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Starts a shell that runs the program on this file until it is ended.
+    /// Starts a background shell script, with the file, the server binary and the endpoints as
+    /// arguments.
     fn again_and_again(&mut self, script: &str, file: &Path) -> anyhow::Result<()> {
         let mut shell = Command::new("sh");
         shell.args(["-c", script, "sh"]).arg(file).arg(&self.args.server);
@@ -376,9 +377,8 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Starts another client, who writes so much a second to a table that may take `SHARE`. What
-    /// that client computes is to cost the others nothing, as on a machine of its own: it runs
-    /// while a core is idle.
+    /// Starts a client that writes `per_second` times a second to the rate-limited table. It runs
+    /// at idle priority, so that its own CPU use does not affect the measurement.
     async fn write_limited(&mut self, work: Work, per_second: u32) -> anyhow::Result<()> {
         let servers = match work {
             Work::Greedy => self.servers.addresses[0].clone(),
@@ -404,17 +404,17 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Ends what does not end by itself.
+    /// Kills the background process, if any.
     fn end(&mut self) {
         if let Some(mut helper) = self.helper.take() {
-            // The shell and what it runs.
+            // Signal the whole process group, to include the shell's children.
             let group = i32::try_from(helper.id()).map(|id| -id);
             let _ = Command::new("kill").args(["--", &group.unwrap_or(0).to_string()]).status();
             let _ = helper.wait();
         }
     }
 
-    /// Brings the work about, and returns when it has begun.
+    /// Triggers the background work and waits until it has started.
     async fn begin(&mut self, work: Work) -> anyhow::Result<()> {
         let before = self.sum(work.metric()).await?;
         match work {
@@ -467,7 +467,7 @@ impl Lab<'_> {
             return Ok(());
         }
         let deadline = Instant::now() + PATIENCE;
-        // A node that was started again counts from zero.
+        // Track the minimum, because a restarted node's counters reset to zero.
         let mut least = before;
         loop {
             let now = self.sum(work.metric()).await?;
@@ -480,7 +480,7 @@ impl Lab<'_> {
         }
     }
 
-    /// Writes items which nobody reads, and which end before the last is written.
+    /// Writes items with a one-second TTL that the measured load never reads.
     async fn let_expire(&self) -> anyhow::Result<()> {
         let client = Client::new(&self.servers.addresses[..STRUCK].join(","))?;
         let ask = |number: usize| {
@@ -493,7 +493,7 @@ impl Lab<'_> {
         Ok(())
     }
 
-    /// Writes and deletes items which nobody reads.
+    /// Writes and deletes items that the measured load never reads.
     async fn delete(&self) -> anyhow::Result<()> {
         let mut lanes = Vec::new();
         for lane in 0..32 {
@@ -516,7 +516,7 @@ impl Lab<'_> {
     }
 }
 
-/// The latencies of an operation's successes.
+/// Extracts the latency percentiles of an operation's successful requests from a report.
 fn tails(report: &Value, operation: &str) -> anyhow::Result<Tails> {
     let latency = &report["operations"][operation]["outcomes"]["ok"]["latency_us"];
     let of = |name: &str| match latency[name].as_f64() {

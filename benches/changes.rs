@@ -1,10 +1,9 @@
-//! What it costs to keep which items changed, and to follow them.
+//! Measures the cost of the change feed.
 //!
-//! Run with `cargo bench --features bench --bench changes`. Three real nodes, values of 900 bytes. First puts to a
-//! table that keeps its changes and to one that does not, in turns, over the same connections: the
-//! processor time of all nodes for each put, and the median of the rounds' ratios. Then a reader
-//! that begins with the oldest change catches up. Last, many readers wait at one node while nothing
-//! changes.
+//! Run with `cargo bench --features bench --bench changes`. Uses three real nodes and 900-byte
+//! values. First, puts alternate between tables with and without a change feed; the result is the
+//! CPU time of all nodes per put, and the median ratio over the rounds. Then a consumer catches up
+//! from the oldest change. Finally, many consumers long-poll one idle node.
 
 mod common;
 
@@ -22,34 +21,34 @@ use kinfold_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// The table that keeps its changes; `raw` is the other one.
+/// Config of the table with a change feed. The baseline table is `raw`.
 const KEPT: &str = "[tables.kept]\nchanges = \"1d\"\n";
-/// How long readers wait at a time.
 const WAIT: &str = "30s";
 
-/// Measures what changes cost
+/// Measure the cost of the change feed
 #[derive(Parser, Debug)]
 struct Args {
-    /// How long each measurement lasts, in seconds
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// How many connections put
+    /// Number of concurrent writer connections
     #[arg(long, default_value_t = 32)]
     connections: usize,
-    /// How often each table is measured
+    /// Number of measurements per table
     #[arg(long, default_value_t = 8)]
     rounds: usize,
-    /// How many readers wait
+    /// Number of long-polling consumers
     #[arg(long, default_value_t = 1_000)]
     readers: usize,
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_kinfold"))]
     server: PathBuf,
-    /// What `cargo bench` passes along
+    /// Set by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
 }
 
-/// Puts new items for a while. Returns the nodes' processor time for each, in microseconds.
+/// Writes new items for the configured duration. Returns the CPU time of all nodes per put, in
+/// microseconds.
 async fn put(
     args: &Args,
     servers: &Servers,
@@ -86,7 +85,7 @@ async fn put(
     Ok((servers.cpu_seconds()? - before_s) * 1e6 / f64::from(count))
 }
 
-/// Reads from the oldest change to the end. Returns how many items came, and how long it took.
+/// Reads the whole change feed. Returns the number of items and the elapsed seconds.
 async fn catch_up(servers: &Servers) -> anyhow::Result<(usize, f64)> {
     let client = Client::new(&servers.addresses[0])?;
     let table = client.table("kept");
@@ -103,7 +102,7 @@ async fn catch_up(servers: &Servers) -> anyhow::Result<(usize, f64)> {
     }
 }
 
-/// How much of a processor the nodes take while so many readers wait.
+/// Returns the CPU use of all nodes, in percent of one core, while `readers` consumers long-poll.
 async fn wait(args: &Args, servers: &Servers, readers: usize) -> anyhow::Result<f64> {
     let mut waiting = JoinSet::new();
     for _ in 0..readers {
@@ -132,7 +131,7 @@ async fn main() -> anyhow::Result<()> {
     put(&args, &servers, "raw", &next).await?;
     let mut ratios = Vec::new();
     for round in 0..args.rounds {
-        // Neither is always the first.
+        // Alternate which table goes first, to cancel ordering effects.
         let mut costs = [0.0; 2];
         for place in [round % 2, 1 - round % 2] {
             costs[place] = put(&args, &servers, ["raw", "kept"][place], &next).await?;

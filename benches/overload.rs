@@ -1,16 +1,15 @@
-//! What three nodes do with more than they can carry.
+//! Measures the goodput of three nodes under overload.
 //!
-//! Run with `cargo bench --features bench --bench overload`, and `-- --help` for the flags. First
-//! the best that a closed loop gets is measured. Then requests come in an open
-//! loop, at multiples of that: they come when they are due, whatever became of
-//! those before, as clients do that do not know of each other. Each gives up
-//! after a timeout and closes its connection. Printed: what was answered in time
-//! (goodput) and its share of the best, what was refused and how quickly, what
-//! found no answer, and the memory of the servers. The goal is 80 % of the best
-//! at five times the best. Where `taskset` is there the nodes have one core, and
-//! the clients the others: refused requests cost their clients as much as the
-//! nodes, and those are elsewhere in life. Not measured: networks, and clients
-//! that heed `Retry-After`, which would make it easy.
+//! Run with `cargo bench --features bench --bench overload`; add `-- --help` for the flags. A
+//! closed loop first measures peak throughput. An open loop then offers multiples of that rate,
+//! regardless of earlier responses, like independent clients. A request that times out closes its
+//! connection.
+//!
+//! The output shows goodput and its fraction of the peak, the rate and latency of rejections,
+//! timeouts and server memory. The goal is 80% of peak goodput at five times the peak rate. If
+//! `taskset` is available, the nodes get one core and the clients the rest, because a rejected
+//! request costs the client as much CPU as the node. Not measured: real networks, and clients that
+//! honor `Retry-After`, which would reduce the load.
 
 mod common;
 
@@ -30,47 +29,46 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-/// How many connections the closed loop uses: enough to keep every part busy.
+/// Number of closed-loop connections: enough to saturate the nodes.
 const CLOSED_CONNECTIONS: usize = 64;
-/// Keys that are written and read.
+/// Number of distinct keys that reads and operations use.
 const KEYS: u64 = 20_000;
-/// How long a row runs before it counts: thousands of connections are opened, and
-/// queues fill.
+/// Unmeasured time at the start of each load level, while connections open and queues fill.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// How often due requests are sent.
+/// Interval at which the open loop sends the requests that have become due.
 const BEAT: Duration = Duration::from_millis(2);
 
-/// Offers three nodes more than they can carry
+/// Measure the goodput of three nodes under overload
 #[derive(Parser, Debug)]
 struct Args {
-    /// How long each row lasts, in seconds
+    /// Duration of each load level, in seconds
     #[arg(long, env = "LOAD_SECONDS", default_value_t = 8)]
     seconds: u64,
-    /// How long a client waits for its answer, in milliseconds
+    /// Client timeout, in milliseconds
     #[arg(long, env = "LOAD_TIMEOUT_MS", default_value_t = 3_000)]
     timeout_ms: u64,
-    /// How many requests may be on their way to each node at once; what comes then
-    /// finds no connection and counts as unsent
+    /// Maximum in-flight requests per node; further requests count as unsent
     #[arg(long, env = "LOAD_MAX_OPEN", default_value_t = 1_000)]
     max_open: usize,
     #[arg(long, env = "LOAD_VALUE_BYTES", default_value_t = 900)]
     value_bytes: usize,
-    /// commit: fsync before every acknowledgement; os: survive only a crash of the process
+    /// Durability mode: `commit` fsyncs before each acknowledgement; `os` survives only process
+    /// crashes
     #[arg(long, env = "LOAD_DURABILITY", default_value = "commit")]
     durability: String,
-    /// What is asked: put, get, mix (half and half) or op
+    /// Workloads to run: put, get, mix (half gets, half puts) or op
     #[arg(long, env = "LOAD_PHASES", value_delimiter = ',', default_values = ["put", "get", "mix"])]
     phases: Vec<String>,
-    /// Multiples of the best that are offered
+    /// Offered load levels, as multiples of peak throughput
     #[arg(long, env = "LOAD_MULTIPLES", value_delimiter = ',', default_values = ["1", "2", "5"])]
     multiples: Vec<f64>,
-    /// Servers to compare, one after the other
+    /// Server binaries to measure, one after another
     #[arg(long, env = "LOAD_SERVER", value_name = "FILE", value_delimiter = ',', default_values = [env!("CARGO_BIN_EXE_kinfold")])]
     server: Vec<PathBuf>,
-    /// Let the nodes use every core
+    /// Do not pin the nodes to a single core
     #[arg(long)]
     all_cores: bool,
-    /// What `cargo bench` passes along
+    /// Set by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -94,7 +92,7 @@ impl Phase {
         })
     }
 
-    /// One request, whole.
+    /// Builds a raw HTTP request for this workload from a random number.
     fn request(self, dice: u64, value: &[u8]) -> Vec<u8> {
         let reads = self == Phase::Get || (self == Phase::Mix && dice >> 63 == 0);
         let (method, path, body): (_, _, &[u8]) = match self {
@@ -103,14 +101,14 @@ impl Phase {
                 ("POST", path, b"{\"add\":1}")
             }
             _ if reads => ("GET", format!("raw/items/k{}", dice % KEYS), b""),
-            // A key of its own: what siblings cost is not the question.
+            // Use a unique key, so that siblings do not affect the measurement.
             _ => ("PUT", format!("raw/items/n{dice}"), value),
         };
         request(method, &path, body)
     }
 }
 
-/// A request as it goes over the wire.
+/// Encodes an HTTP/1.1 request.
 fn request(method: &str, path: &str, body: &[u8]) -> Vec<u8> {
     let length = body.len();
     let mut bytes = format!(
@@ -121,8 +119,8 @@ fn request(method: &str, path: &str, body: &[u8]) -> Vec<u8> {
     bytes
 }
 
-/// A connection that is kept. As little as can be: what clients cost here is
-/// taken from what they can offer.
+/// A minimal keep-alive HTTP connection. Client CPU overhead would limit the load that can be
+/// offered.
 struct Connection {
     stream: TcpStream,
     buffer: Vec<u8>,
@@ -136,7 +134,7 @@ impl Connection {
         Ok(Connection { stream, buffer })
     }
 
-    /// One exchange: the answer's status, and whether the connection stays.
+    /// Sends a request. Returns the response status and whether the connection stays open.
     async fn ask(&mut self, request: &[u8]) -> anyhow::Result<(u16, bool)> {
         self.stream.write_all(request).await?;
         self.buffer.clear();
@@ -154,15 +152,15 @@ impl Connection {
     }
 }
 
-/// What the head of an answer says.
+/// The parsed status line and headers of an HTTP response.
 struct Head {
     status: u16,
-    /// How long the answer is, head and body.
+    /// Length of the response, including headers and body.
     whole_bytes: usize,
     stays: bool,
 }
 
-/// The head of an answer, once it is there.
+/// Parses a response's status line and headers. Returns `None` if they are incomplete.
 fn head(bytes: &[u8]) -> anyhow::Result<Option<Head>> {
     let Some(end) = bytes.windows(4).position(|four| four == b"\r\n\r\n") else {
         return Ok(None);
@@ -182,7 +180,7 @@ fn head(bytes: &[u8]) -> anyhow::Result<Option<Head>> {
     Ok(Some(Head { status, whole_bytes: end + 4 + length, stays }))
 }
 
-/// Whether a request was carried out.
+/// Returns true if the status means that the request was executed.
 fn is_good(status: u16) -> bool {
     matches!(status, 200 | 204 | 300)
 }
@@ -191,18 +189,18 @@ fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// What became of the requests of a row.
+/// The outcomes of all requests at one load level.
 #[derive(Default)]
 struct Outcomes {
-    /// Latencies of those that were carried out in time.
+    /// Latencies of the requests that succeeded within the timeout.
     good_us: Mutex<Vec<u64>>,
-    /// Latencies of those that were refused for want of room.
+    /// Latencies of the requests that were rejected with 503.
     refused_us: Mutex<Vec<u64>>,
-    /// Refused for other reasons.
+    /// Number of requests that failed with a status other than 503.
     other: AtomicU64,
-    /// No answer in time, or a connection that broke.
+    /// Number of requests that timed out or lost their connection.
     lost: AtomicU64,
-    /// There were too many on their way already.
+    /// Number of requests not sent because the in-flight limit was reached.
     unsent: AtomicU64,
 }
 
@@ -215,14 +213,14 @@ fn percentile_ms(latencies_us: &mut [u64], share: f64) -> String {
     }
 }
 
-/// Connections to one node that wait for a request, and how many there are.
+/// The idle connections to one node, and the number of in-flight requests.
 struct Pool {
     address: String,
     idle: Mutex<Vec<Connection>>,
     out: AtomicU64,
 }
 
-/// One request of the open loop.
+/// Sends one open-loop request on a pooled connection and classifies the result.
 async fn one(pool: Arc<Pool>, request: Vec<u8>, timeout: Duration) -> Outcome {
     let begun = Instant::now();
     let work = async {
@@ -237,7 +235,7 @@ async fn one(pool: Arc<Pool>, request: Vec<u8>, timeout: Duration) -> Outcome {
         }
         anyhow::Ok(status)
     };
-    // Whoever gives up closes the connection: it is dropped with the work.
+    // On timeout, dropping the future closes its connection.
     let ended = tokio::time::timeout(timeout, work).await;
     pool.out.fetch_sub(1, Ordering::Relaxed);
     let took_us = begun.elapsed().as_micros() as u64;
@@ -256,7 +254,7 @@ enum Outcome {
     Lost,
 }
 
-/// Offers so many requests a second for so long.
+/// Offers `per_second` requests per second for the warm-up and the measurement period.
 async fn open_loop(
     phase: Phase,
     args: &Args,
@@ -287,7 +285,7 @@ async fn open_loop(
     while begun.elapsed() < WARM_UP + Duration::from_secs(args.seconds) {
         beats.tick().await;
         if !warm && begun.elapsed() >= WARM_UP {
-            // What was begun before is counted elsewhere, and looked at by nobody.
+            // Discard the results of requests that started during the warm-up.
             outcomes = Arc::new(Outcomes::default());
             warm = true;
         }
@@ -312,12 +310,12 @@ async fn open_loop(
             });
         }
     }
-    // What is on its way has its time, and so has the next row its peace.
+    // Let in-flight requests finish or time out before the next load level.
     tokio::time::sleep(timeout + Duration::from_secs(1)).await;
     outcomes
 }
 
-/// The best of a closed loop, in requests a second.
+/// Measures peak throughput with a closed loop, in requests per second.
 async fn closed_loop(phase: Phase, args: &Args, servers: &Servers) -> anyhow::Result<f64> {
     let value: Arc<[u8]> = vec![b'v'; args.value_bytes].into();
     let begun = Instant::now();
@@ -346,7 +344,7 @@ async fn closed_loop(phase: Phase, args: &Args, servers: &Servers) -> anyhow::Re
     Ok(done as f64 / begun.elapsed().as_secs_f64())
 }
 
-/// Keys to read.
+/// Writes the keys that the read workloads use.
 async fn fill(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     let mut workers = JoinSet::new();
     for part in 0..CLOSED_CONNECTIONS as u64 {

@@ -1,14 +1,13 @@
-//! What the parts of a put and of a get cost, in seconds of processors: joins,
-//! tokens, frames, rows, the store, rings, and the protocol's own machines.
+//! Microbenchmarks of the components of a put and a get: sibling merges, context tokens, frames,
+//! rows, the store, the ring and the protocol state machines.
 //!
-//! Processor time of all threads, not time of the clock: it is what kinfold is to be
-//! sparing of, and others on the machine do not add to it. (Waiting for a disk is
-//! not in it.)
+//! They measure the CPU time of all threads instead of wall time, because CPU efficiency is the
+//! goal and other processes do not distort it. Disk waits are not included.
 //!
-//! `cargo bench --features bench --bench parts` measures all of them in some minutes, and with a
-//! name (`-- sync`) those whose name has it in it; criterion says by how much each
-//! differs from the run before. The same scenes are counted in instructions by
-//! `instructions`, which the long test tier runs: seconds of another machine say nothing.
+//! `cargo bench --features bench --bench parts` runs all of them in a few minutes; an argument (`--
+//! sync`) filters by name. Criterion reports the change from the previous run. The `instructions`
+//! benchmark, which the long test tier runs, counts instructions for the same scenarios, because
+//! times are not comparable across machines.
 
 use std::time::Duration;
 
@@ -21,15 +20,13 @@ use scenes::processor::Processor;
 
 mod scenes;
 
-/// How long each part is measured.
 const MEASURED: Duration = Duration::from_secs(2);
-/// How long it runs before.
 const WARM_UP: Duration = Duration::from_millis(500);
-/// How many samples are taken of each: the shortest that criterion knows is ten.
+/// Samples per benchmark. Criterion requires at least ten.
 const SAMPLES: usize = 30;
 
 fn main() {
-    // `cargo test` runs benches too, without this flag.
+    // `cargo test` also runs benchmarks, but without `--bench`; do nothing then.
     if !std::env::args().any(|argument| argument == "--bench") {
         return;
     }
@@ -41,7 +38,7 @@ fn main() {
         .configure_from_args();
     let mut scenes = scenes::counted();
     scenes.extend(scenes::protocol::ring_scenes());
-    // One at a time with the weaker durability is among the counted ones.
+    // Sequential puts with `Durability::Os` are already among the instruction-counted scenarios.
     scenes.push(scenes::storage::puts(Durability::Commit, 1));
     for at_once in [8, 64] {
         for durability in [Durability::Os, Durability::Commit] {
@@ -54,7 +51,7 @@ fn main() {
     criterion.final_summary();
 }
 
-/// Times a scene, batch by batch.
+/// Benchmarks a scenario with Criterion, one batch at a time.
 fn measure(criterion: &mut Criterion<Processor>, mut scene: Scene) {
     let name = scene.name.clone();
     criterion.bench_function(&name, |bencher| {

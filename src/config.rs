@@ -1,12 +1,12 @@
-//! Reads and checks the config file and the settings that override it.
+//! Loads and validates the config file, and the flags and environment variables that override it.
 //!
-//! Promises: every key has a default except `node.name`; an unknown key is an error; an error is
-//! one line that names the key, and either the line of the file or the flag; every [`Config`] has
-//! been checked, so that no later code checks it again. Durations and sizes are written with units
-//! (`"500ms"`, `"64MiB"`).
+//! Guarantees: every key except `node.name` has a default. Unknown keys are errors. Each error is
+//! one line that names the key and either its line in the file or its flag. A [`Config`] is always
+//! valid, so later code need not check it again. Durations and sizes have units (`"500ms"`,
+//! `"64MiB"`).
 //!
-//! Not promised: that the named things exist. The code that runs the node binds the address, makes
-//! the folder and finds the seeds.
+//! Validation does not check that addresses and paths exist. The server binds the address, creates
+//! the data directory and contacts the seeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -39,26 +39,27 @@ pub use sandbox::SandboxConfig;
 pub use serving::{MAX_SERVING_THREADS, MAX_STOP_DELAY, Scheduling, ServingConfig};
 pub use show::{Origin, Setting};
 
-/// The longest name of a node or zone, in bytes: both travel in every gossip.
+/// Maximum length of a node or zone name, in bytes. Both are sent in every gossip message.
 pub const MAX_NODE_NAME_BYTES: usize = 64;
-/// The most seeds of a node: it asks each of them when it starts, and a handful is enough to find a
-/// cluster of any size.
+/// Maximum number of seed nodes. A node contacts all of them at startup, and a handful is enough
+/// for a cluster of any size.
 pub const MAX_SEEDS: usize = 64;
-/// The most partitions that a ring may have.
+/// Maximum number of partitions in the hash ring.
 pub const MAX_PARTITIONS: u32 = 1 << 16;
-/// The most replicas of a partition.
+/// Maximum replication factor.
 pub const MAX_REPLICAS: u32 = 16;
-/// A shorter `reap_after` would be no wait at all.
+/// Minimum for `reap_after`, the grace period before tombstone GC. A shorter period would not
+/// outlast in-flight messages.
 pub const MIN_REAP_AFTER: Duration = Duration::from_secs(10);
-/// The largest weight: weights are kept in thousandths, and 1,000 times the
-/// usual node is beyond any machine.
+/// Maximum node weight. Weights are stored in thousandths, and no real machine is 1,000 times as
+/// large as its peers.
 pub const MAX_WEIGHT: f64 = 1000.0;
-/// The settings that only count when a cluster is founded.
+/// Config keys that only take effect when a cluster is bootstrapped.
 pub const FIXED_AT_BIRTH: [&str; 2] = ["cluster.partitions", "cluster.replicas"];
-/// Where a node listens by default.
+/// The default listen address.
 pub const DEFAULT_LISTEN: &str = "127.0.0.1:8101";
 
-/// All settings of a node.
+/// The validated configuration of a node.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Config {
     pub node: NodeConfig,
@@ -67,53 +68,54 @@ pub struct Config {
     pub serving: ServingConfig,
     pub access: AccessConfig,
     pub tls: TlsConfig,
-    /// Tables to propose to the cluster, by name.
+    /// Table definitions to propose to the cluster, by table name.
     pub tables: BTreeMap<Arc<str>, TableDefinition>,
-    /// The settings that the file names, by table; all others are defaults.
+    /// The keys that the file sets explicitly for each table. All other table settings are
+    /// defaults.
     pub named: BTreeMap<Arc<str>, BTreeSet<String>>,
-    /// The file's name; empty when there is none.
+    /// The path of the config file, or an empty string if there is none.
     pub file: String,
     /// Warnings about settings that are allowed but probably not intended.
     pub warnings: Vec<String>,
-    /// Where each setting comes from that is no default, by its key.
+    /// The source (file line or override) of each non-default setting, by key.
     origins: BTreeMap<String, Origin>,
 }
 
-/// The `[node]` section.
+/// The validated `[node]` section of the config.
 #[derive(Clone, PartialEq, Debug)]
 pub struct NodeConfig {
-    /// Unique in the cluster: 1..=64 bytes of `[A-Za-z0-9._-]`.
+    /// The node name, unique in the cluster: 1 to 64 bytes of `[A-Za-z0-9._-]`.
     pub name: Arc<str>,
-    /// Where the node binds. Port 0 lets the system choose one.
+    /// The address to listen on. With port 0, the OS chooses a port.
     pub listen: SocketAddr,
-    /// The address that other nodes are told to connect to, if it is set; see
+    /// The address that peers use to connect to this node, if configured; see
     /// [`NodeConfig::advertised`].
     pub advertise: Option<Address>,
-    /// Where the node keeps its files; made when it is missing.
+    /// The data directory. It is created if it does not exist.
     pub data_dir: PathBuf,
-    /// The nodes to ask for a cluster, `host:port` each. If empty, the node is its own only seed,
-    /// so it founds a cluster of one that others may join.
+    /// The seed nodes, each as `host:port`. If empty, the node bootstraps a single-node cluster
+    /// that others can join.
     pub seeds: Vec<Address>,
-    /// The node's share of the data relative to others, over 0, at most 1,000.
+    /// The node's share of the data relative to other nodes, from 0.001 to 1,000.
     pub weight: f64,
-    /// Replicas go to distinct zones while there are enough of them.
+    /// The node's failure zone. Replicas are placed in distinct zones where possible.
     pub zone: Arc<str>,
     pub durability: Durability,
-    /// The log's filter.
+    /// The log filter directive, such as `debug`.
     pub log: Option<String>,
-    /// Makes a copy of another cluster's data a cluster of its own, with this name. This is only a
-    /// flag on the command line, since a file would do it again at each start.
+    /// Turns a copied data directory into a separate cluster with this name. Only available as a
+    /// flag, because a config file would apply it at every start.
     pub as_new_cluster: Option<Arc<str>>,
-    /// Whether the node warns when it founds a cluster. The nodes of `kinfold dev` always found
-    /// one.
+    /// Whether to log a warning when the node bootstraps a new cluster. Off for `kinfold dev`,
+    /// where that is expected.
     pub tells_founding: bool,
-    /// Whether it compiles and offers the built-in modules, which `kinfold dynamodb` does without.
+    /// Whether the node compiles and offers the built-in modules. Off for `kinfold dynamodb`.
     pub has_built_ins: bool,
 }
 
 impl NodeConfig {
-    /// The address that other nodes are told to connect to: `advertise`, or else the bound address,
-    /// which has the port that the system chose.
+    /// Returns the address that peers connect to: `advertise` if set, otherwise the bound address,
+    /// which includes a port chosen by the OS.
     pub fn advertised(&self, bound: SocketAddr) -> Address {
         match &self.advertise {
             Some(address) => address.clone(),
@@ -121,20 +123,20 @@ impl NodeConfig {
         }
     }
 
-    /// The seeds, or the node itself if it has none.
+    /// Returns the configured seeds, or the node's own address if there are none.
     pub fn seeds_or_self(&self, bound: SocketAddr) -> Vec<Address> {
         if self.seeds.is_empty() { vec![self.advertised(bound)] } else { self.seeds.clone() }
     }
 }
 
-/// What an acknowledged write survives.
+/// The durability level of acknowledged writes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Durability {
-    /// Power loss: every acknowledgement waits for an fsync.
+    /// Writes survive power loss: every acknowledgement waits for an fsync.
     #[default]
     Commit,
-    /// A crash of the process, but not of the machine.
+    /// Writes survive a process crash, but not an OS crash or power loss.
     Os,
 }
 
@@ -147,26 +149,25 @@ impl fmt::Display for Durability {
     }
 }
 
-/// The `[cluster]` section.
+/// The `[cluster]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ClusterConfig {
-    /// The number of partitions of the ring: a power of two, fixed when the cluster is founded.
+    /// Number of partitions in the hash ring. Must be a power of two, and is fixed at bootstrap.
     pub partitions: u32,
-    /// How many nodes hold a partition, fixed when the cluster is founded.
+    /// Number of replicas per partition, fixed at bootstrap.
     pub replicas: u32,
-    /// How often a node gossips with a peer.
+    /// Interval between a node's gossip rounds.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub gossip_interval: Duration,
-    /// How often a pair of primaries compares a partition.
+    /// Interval between anti-entropy rounds for each partition and pair of primary replicas.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub exchange_interval: Duration,
-    /// How old a tombstone must be before it may be forgotten, and the time between two checks for
-    /// such tombstones; longer than any message can be under way.
+    /// Minimum age of a tombstone before it can be purged, and the interval between tombstone GC
+    /// passes. Must exceed the longest time that a message can be in flight.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub reap_after: Duration,
-    /// How much of a store's time goes to background work while clients send requests all the time;
-    /// see `protocol/repair/budget.rs`.
+    /// Percentage of the store's time that background work may use under continuous client load.
     pub background_percent: u32,
 }
 
@@ -183,8 +184,8 @@ impl Default for ClusterConfig {
     }
 }
 
-/// The `[node]` section as the operator wrote it: in the file, or in flags and `KINFOLD_…`
-/// variables. Settings that are not given are none.
+/// Unvalidated `[node]` settings from the config file, or from flags and `KINFOLD_…` variables.
+/// Unspecified settings are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct NodeSettings {
@@ -200,7 +201,7 @@ pub struct NodeSettings {
 }
 
 impl NodeSettings {
-    /// These settings, completed by the others where they are missing.
+    /// Fills each unspecified setting from `other`.
     fn or(self, other: NodeSettings) -> NodeSettings {
         NodeSettings {
             name: self.name.or(other.name),
@@ -231,19 +232,18 @@ impl NodeSettings {
     }
 }
 
-/// Why there is no valid config. Each error is one line.
+/// An error from loading or validating the config. Each message is one line.
 #[derive(Debug, thiserror::Error)]
 pub enum ConfigError {
-    /// The file cannot be read.
+    /// The config file could not be read.
     #[error("cannot read the config file {}: {source}", path.display())]
     Unreadable { path: PathBuf, source: std::io::Error },
-    /// The value is not valid. `place` is empty, or says where it is and ends with a colon and a
-    /// space.
+    /// A setting is invalid. `location` is either empty or a prefix that ends in `": "`.
     #[error("{place}{key}: {reason}")]
     Invalid { place: String, key: String, reason: String },
 }
 
-/// The file as it was parsed, before any checks.
+/// The deserialized config file, before validation.
 #[derive(Deserialize, Default)]
 #[serde(default, deny_unknown_fields)]
 struct File {
@@ -256,7 +256,7 @@ struct File {
     tables: BTreeMap<String, TableDefinition>,
 }
 
-/// A fault in a key's value, before its line is known.
+/// A validation error for a config key, not yet mapped to a line of the file.
 struct Fault {
     key: Vec<String>,
     reason: String,
@@ -267,7 +267,8 @@ fn fault(key: &[&str], reason: impl Into<String>) -> Fault {
 }
 
 impl Config {
-    /// Reads the file, if there is one. `overrides` take precedence over its `[node]` section.
+    /// Loads the config from `path`, or uses defaults if it is `None`. `overrides` take precedence
+    /// over the `[node]` section.
     pub fn load(path: Option<&Path>, overrides: NodeSettings) -> Result<Config, ConfigError> {
         match path {
             None => Config::parse("", "", overrides),
@@ -279,13 +280,13 @@ impl Config {
         }
     }
 
-    /// Parses the text of a config file. `file` is its name for errors.
+    /// Parses and validates config text. `file` is the file name to use in error messages.
     pub fn parse(text: &str, file: &str, overrides: NodeSettings) -> Result<Config, ConfigError> {
         let parsed: File = toml::from_str(text).map_err(|error| {
             let lines = Lines::of(text);
             let line = error.span().map(|span| lines.line(span.start));
-            // A text with a duplicate key is no valid TOML, so its keys cannot be looked up; but
-            // the error's span is that key.
+            // A document with a duplicate key does not parse, so keys cannot be looked up. The
+            // error's span is the key itself.
             let twice = error.message() == "duplicate key";
             let key = error.span().and_then(|span| match twice {
                 true => text.get(span).map(one_line),
@@ -337,7 +338,7 @@ fn place(file: &str, line: Option<usize>) -> String {
     }
 }
 
-/// Joins the lines of an error, since scripts and logs read errors line by line.
+/// Collapses an error message into one line, because scripts and logs process errors line by line.
 fn one_line(text: &str) -> String {
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
@@ -360,7 +361,7 @@ fn check(file: File, overrides: NodeSettings) -> Result<Config, Fault> {
         }
         definition.check().map_err(|error| {
             let text = error.to_string();
-            // These errors begin with the key's name.
+            // Table validation errors have the form `key: reason`.
             match text.split_once(": ") {
                 Some((key, reason)) => fault(&["tables", &name, key], reason),
                 None => fault(&["tables", &name], text),
@@ -395,8 +396,8 @@ fn check_name(name: &str) -> Result<(), String> {
     }
 }
 
-/// Checks an address `host:port`. The host must be a name, an IPv4 or a bracketed IPv6 address to
-/// which another machine could connect.
+/// Validates a `host:port` address that peers can connect to. The host must be a name, an IPv4
+/// address or a bracketed IPv6 address, and not a wildcard.
 fn check_reachable(address: &str) -> Result<Address, String> {
     let shape = || format!("{address:?} is not host:port, like \"10.0.0.7:8101\"");
     let (host, port) = address.rsplit_once(':').ok_or_else(shape)?;
@@ -477,7 +478,7 @@ fn check_node(said: NodeSettings) -> Result<NodeConfig, Fault> {
 
     let seeds = check_seeds(&said.seeds.unwrap_or_default())?;
     let weight = said.weight.unwrap_or(1.0);
-    // Weights are sent in thousandths, so a smaller weight would become zero.
+    // Weights are transmitted in thousandths, so a smaller weight would round to zero.
     if !(0.001..=MAX_WEIGHT).contains(&weight) {
         return Err(fault(
             &["node", "weight"],

@@ -1,62 +1,61 @@
-//! kinfold: a Dynamo-style store that folds conflicting versions with WebAssembly modules.
+//! kinfold: a Dynamo-style key-value store that resolves write conflicts with WebAssembly modules.
 //!
-//! The whole program follows one rule: **machines decide, shells act.** The protocol consists of
-//! pure state machines, without I/O, clocks, random numbers or threads. Two shells run the same
-//! machines: the server ([`node`] over SQLite, wasmtime and TCP) and the seeded [`simulation`].
-//! [`protocol`] says what the protocol promises and what it does not.
+//! The design separates decisions from I/O. The protocol consists of pure state machines with no
+//! I/O, clocks, randomness or threads. Two runtimes execute the same state machines: the server
+//! ([`node`], on SQLite, wasmtime and TCP) and the deterministic [`simulation`]. [`protocol`]
+//! documents the protocol's guarantees and their limits.
 //!
 //! ```text
 //! main → cli → server → api → node → store, reconcile, transport → protocol
 //! ```
 //!
-//! `docs/architecture.md` has the folders, and which files a change touches.
+//! No component depends on one to its left, and a test enforces this. Only [`server`] and
+//! [`simulation`] refer to concrete implementations of the store, module and transport traits.
+//! [`mod@bench`] is outside this chain and only uses the client API. `docs/architecture.md`
+//! describes the directory layout.
 //!
-//! Only [`server`] and [`simulation`] name the adapters behind the traits of the store, the
-//! reconcilers and the transport. No part depends on one to its left; `tests/tidy.rs` checks that.
-//! [`mod@bench`] stands outside: it knows of a node only what clients know.
+//! # Write path
 //!
-//! # The life of a PUT
+//! 1. [`server`] accepts the connection. [`api`] routes the PUT, assigns a request id, validates
+//!    the table, key, quorum and body, and decodes the causal context. The result is an
+//!    [`ItemRequest`](protocol::message::ItemRequest).
+//! 2. [`node::Node::execute_item`] passes the request to the [state machine](protocol::machine) as
+//!    an [`Input`](protocol::effect::Input). The state machine returns
+//!    [`Effect`](protocol::effect::Effect)s, which the node executes: peer messages, store
+//!    requests, module calls and client responses. Their results become new inputs.
+//! 3. If this node is not among the first N reachable nodes of the item's preference list
+//!    ([`protocol::preference`]), it forwards the request to one that is.
+//! 4. The coordinator's [`store`] assigns a dot and writes the value in one transaction.
+//!    [`protocol::replica`] adds the new sibling and removes those that the client's causal context
+//!    covers. Concurrent writes share one group commit and fsync.
+//! 5. If the row would exceed the table's sibling limit, the store reports that instead. The
+//!    table's module then merges the siblings ([`reconcile`]), and the result is stored unless the
+//!    row has changed in the meantime.
+//! 6. [`protocol::put`] chooses the replicas and fallback nodes, and counts their acknowledgements.
+//!    A fallback node stores the write with a hint. [`transport`] delivers the messages.
+//! 7. After W durable acknowledgements, the client gets 204 and a causal context that covers its
+//!    previous context and its own write. Replication continues in the background: a hint is
+//!    recorded for each primary that did not acknowledge, and [`protocol::hint`] schedules hinted
+//!    handoff.
 //!
-//! 1. [`server`] accepts the connection. [`api`] finds the resource and gives the request an id.
-//!    `api/items.rs` checks table, key, quorum and body, and reads the token (`api/token.rs`). The
-//!    result is an [`ItemRequest`](protocol::message::ItemRequest).
-//! 2. [`node::Node::item`] hands it to its [machine](protocol::machine) as an
-//!    [`Input`](protocol::effect::Input). The machine answers with
-//!    [`Effect`](protocol::effect::Effect)s, which the node carries out: messages to send, requests
-//!    to the store, runs of a module, answers to clients. Their results are inputs again.
-//! 3. `protocol/item/forward.rs`: if this node is not one of the item's first n reachable nodes
-//!    ([`protocol::preference`]), it forwards the request to one of them.
-//! 4. The coordinator asks its [`store`] to mint a dot and write in one transaction.
-//!    [`protocol::replica`] says what becomes of the row: it gets the new dot, and loses the
-//!    siblings that the client had seen. `store/sqlite/writing/writer.rs` gathers waiting writes
-//!    into one commit and one fsync.
-//! 5. If the row would have more siblings than the table allows, the store says so instead.
-//!    `protocol/item/fold.rs` has the module fold them ([`reconcile`]), and the result is stored if
-//!    the row has not changed since.
-//! 6. [`protocol::put`] decides which nodes get the write, which of them are stand-ins, and when w
-//!    nodes have it. The other owners store it in `replica/peers.rs`, and so do the stand-ins, with
-//!    a hint. [`transport`] carries the messages.
-//! 7. At the w-th durable acknowledgement the client gets 204 and a token that covers what it had
-//!    seen and its own write. The rest goes on without the client: a hint names each owner that did
-//!    not acknowledge, and [`protocol::hint`] says when hints go out.
+//! # Read path
 //!
-//! # The life of a GET
+//! 1. A GET reaches the state machine in the same way. Any node can coordinate it.
+//! 2. [`protocol::get`] requests the full state from one replica, preferably the coordinator
+//!    itself, and a hash from the other N − 1. If a hash differs, it fetches that replica's state
+//!    too.
+//! 3. Once R states are known, they are joined ([`protocol::siblings::SiblingSet::sync`]).
+//! 4. A single sibling is returned as is. Multiple siblings are merged by the table's module on a
+//!    worker thread. The merged value is not stored.
+//! 5. [`api`] responds with 200, or with 300 and the siblings if no module merged them.
+//! 6. Read repair: the coordinator waits for late responses and sends the joined state to each
+//!    primary that differs.
 //!
-//! 1. As above up to the machine. Any node coordinates.
-//! 2. [`protocol::get`] asks n nodes: one for the whole state, the coordinator itself if possible,
-//!    and the others for a hash. A node whose hash differs is asked again, for its state.
-//! 3. Once r of them are known, their states are joined ([`protocol::siblings::SiblingSet::sync`]).
-//! 4. A single version is the answer. Several go to the table's module (`protocol/item/fold.rs`,
-//!    then `reconcile/wasm/run.rs` on a thread of its own). The result is not stored: a merge is a
-//!    view.
-//! 5. `api/items.rs` answers 200, or 300 with the siblings when no module folded them.
-//! 6. The coordinator waits for late replies, and sends the join to each primary that differs.
+//! # Tables and modules
 //!
-//! # The life of a table or a module
-//!
-//! Definitions and digests are registers of [`protocol::catalog`], which travels in the gossip of
-//! [`protocol::membership`]. The bytes of a module are fetched by digest
-//! (`protocol/cluster/modules.rs`) and kept by [`reconcile::registry`].
+//! Table definitions and module digests are registers in [`protocol::catalog`], which is replicated
+//! by the gossip of [`protocol::membership`]. Nodes fetch a module's bytes from peers by digest and
+//! store them in [`reconcile::registry`].
 
 pub mod bench;
 pub mod cli;

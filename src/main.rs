@@ -1,43 +1,43 @@
-//! The binary: arguments in, exit code out.
+//! Entry point of the `kinfold` binary: configures the allocator and runs the CLI.
 
 use std::process::ExitCode;
 
-/// See Cargo.toml for why.
+/// Uses jemalloc as the global allocator. Cargo.toml explains the choice.
 #[cfg(all(feature = "jemalloc", not(target_env = "msvc")))]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// How jemalloc is set. A commit gives back at once what dozens of requests had taken, and
-/// the thread caches are to hold that: their usual two hundred places a size overflow, and
-/// what overflows costs a lock and a search. Eight times as many objects as a slab has, at
-/// most a thousand of a size: a node's memory under load is the same within a megabyte.
+/// jemalloc options. jemalloc reads this symbol at startup, and the `MALLOC_CONF` environment
+/// variable overrides it.
 ///
-/// Memory comes in huge pages, where the system has them for the asking (`thp`): what a
-/// node looks up lies strewn over its tables of hashes, keys and trees, and with small
-/// pages the processor has to find out anew where each lies. That saves 6 to 10 percent of
-/// a put and 3 of a get, and costs some forty megabytes, since a table takes its memory
-/// whole.
+/// Larger thread caches: a group commit frees the allocations of dozens of requests at once. That
+/// overflows the default 200 slots per size class, and each overflow takes a lock and a search. The
+/// caches hold eight slabs' worth of objects, up to 1,000 per size class, which changes memory use
+/// under load by less than 1 MB.
 ///
-/// jemalloc looks for this symbol. What the environment says in `MALLOC_CONF` goes before.
+/// Transparent huge pages (`thp`), where available: lookups are scattered over hash tables and
+/// trees, so small pages cause many TLB misses. Huge pages save 6 to 10% of the cost of a put and
+/// 3% of a get. They use about 40 MB more, because each table becomes fully resident.
 #[cfg(all(feature = "jemalloc", not(target_env = "msvc")))]
 #[allow(unsafe_code)]
 #[unsafe(export_name = "malloc_conf")]
 pub static MALLOC_CONF: Option<&'static std::ffi::c_char> = {
     let text = c"lg_tcache_nslots_mul:3,tcache_nslots_small_max:1000,thp:always";
-    // SAFETY: the text ends in a zero and lives for ever, which is all that jemalloc wants.
+    // SAFETY: the string is NUL-terminated and has static lifetime, as jemalloc requires.
     Some(unsafe { &*text.as_ptr() })
 };
 
-/// Keeps the memory use of glibc's allocator close to that of jemalloc. By default it reserves 64 MiB
-/// of address space for each thread, and each thread keeps the large values that it has freed.
+/// Tunes glibc's allocator so that its memory use is close to jemalloc's. By default it reserves 64
+/// MiB of address space per thread, and each thread retains its large freed allocations.
 #[cfg(all(not(feature = "jemalloc"), target_os = "linux", target_env = "gnu"))]
 #[allow(unsafe_code)]
 fn configure_system_allocator() {
-    /// Few enough for `ulimit -v` of 1 GB; the busiest threads still get an arena each.
+    /// Arena limit, low enough to run under a 1 GB `ulimit -v` while the busiest threads still get
+    /// one arena each.
     const MAX_ARENAS: i32 = 4;
-    /// Allocations of this size go back to the system when they are freed.
+    /// Allocations of at least this size use mmap and are returned to the OS when freed.
     const MMAP_THRESHOLD_BYTES: i32 = 1 << 20;
-    /// How much free memory an arena keeps, so that ordinary requests cause no system calls.
+    /// Free memory that an arena retains, so that ordinary requests cause no system calls.
     const TRIM_THRESHOLD_BYTES: i32 = 8 << 20;
     // SAFETY: `mallopt` takes only integers, and no other thread is running yet.
     unsafe {

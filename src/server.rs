@@ -1,9 +1,10 @@
-//! Runs a server, until it is told to stop.
+//! Runs a server node until shutdown.
 //!
-//! `start.rs` wires a node's parts to each other, and `connections.rs` accepts connections. Promises:
-//! after `shutdown`, and after the delay that the config asks for, new requests are refused, requests
-//! in hand are finished for up to [`DRAIN`], and the store closes cleanly. When the disk does not take
-//! a sync, the process ends with [`EXIT_FAILED_SYNC`] before it answers any client.
+//! `start` assembles the node's components, and `connections` accepts connections.
+//!
+//! Guarantees: after `shutdown` and the configured stop delay, new requests are rejected, in-flight
+//! requests get up to [`DRAIN_TIMEOUT`] to finish, and the store closes cleanly. If an fsync fails,
+//! the process exits with [`EXIT_FAILED_SYNC`] before it responds to any client.
 
 mod admission;
 pub mod connections;
@@ -41,13 +42,12 @@ use self::secrets::NodeSecrets;
 use self::start::Parts;
 use self::waiting_room::Peers;
 
-/// How long requests in hand may take after the server was told to stop.
+/// Maximum time that in-flight requests get to finish during shutdown.
 pub const DRAIN: Duration = Duration::from_secs(10);
-/// The exit code of a process whose disk did not take a sync: `EX_IOERR` of
-/// sysexits.h.
+/// The process exit code after a failed fsync: `EX_IOERR` from sysexits.h.
 pub const EXIT_FAILED_SYNC: i32 = 74;
 
-/// Metrics of what waits to be sent to peers.
+/// Returns the gauges for the queues of outgoing peer messages.
 fn of_transport(figures: &HttpFigures) -> Vec<Family> {
     vec![
         gauge(
@@ -59,10 +59,10 @@ fn of_transport(figures: &HttpFigures) -> Vec<Family> {
     ]
 }
 
-/// Checks whether a node could use the files that its config names.
+/// Checks that the data directory, secret and certificate named in the config are usable.
 ///
 /// # Errors
-/// When its secret or its certificate cannot be used.
+/// Fails if `data_dir` is a file, or if the secret or certificate cannot be loaded.
 pub fn check(config: &Config) -> anyhow::Result<()> {
     let data_dir = &config.node.data_dir;
     anyhow::ensure!(
@@ -73,18 +73,19 @@ pub fn check(config: &Config) -> anyhow::Result<()> {
     NodeSecrets::open(config, config.node.listen).map(drop)
 }
 
-/// Why other nodes would not trust this node's certificate. None if they would, or if it has none.
+/// Returns the reason why peers would reject this node's TLS certificate. Returns `None` if they
+/// would accept it or there is no certificate.
 pub fn distrust(config: &Config) -> Option<String> {
     let secrets = NodeSecrets::open(config, config.node.listen).ok()?;
     secrets.distrust((SystemClock::new().now().wall_us / 1_000_000) as i64)
 }
 
-/// Runs a node on this listener until `shutdown` ends, then drains it. Of each config that comes
-/// through `reloads`, the settings that can change while a node runs count at once.
+/// Runs a node on `listener` until `shutdown` completes, then drains it. The reloadable settings of
+/// each config from `reloads` take effect immediately.
 ///
 /// # Errors
-/// When the data directory cannot be used, a table of the config file names something that does not
-/// exist, or the listener fails.
+/// Fails if the data directory is unusable, a table in the config file refers to something that
+/// does not exist, or the listener fails.
 pub async fn run(
     config: Config,
     listener: Listener,
@@ -122,7 +123,7 @@ async fn serve(
     }
 }
 
-/// Completes a node's API with its guard and the DynamoDB API, and starts what those do in the background.
+/// Adds access control and the DynamoDB handler to the HTTP API, and starts their background tasks.
 fn open(api: Api, node: &Arc<Node>, guard: Guard) -> Arc<Api> {
     if let Some(secrets) = guard.secrets.clone() {
         tokio::spawn(signers::renew(Arc::downgrade(node), secrets));
@@ -130,8 +131,8 @@ fn open(api: Api, node: &Arc<Node>, guard: Guard) -> Arc<Api> {
     Arc::new(api.with_dynamodb(kinfold_dynamodb::start(node)).guarded(guard))
 }
 
-/// Runs the node as it was admitted. Returns true when it was told to stop, and false when it has
-/// to be admitted again.
+/// Starts and runs a node that passed the admission check. Returns true after a shutdown request,
+/// and false if the node has to repeat the check.
 async fn serve_once(
     config: &Config,
     listener: &Listener,
@@ -144,8 +145,7 @@ async fn serve_once(
     let parts = start::start(config, admission, entry, clock).await?;
     let (node, metrics, transport) = (&parts.node, &parts.metrics, &parts.transport);
     let told = tokio::spawn(supervisor::tell_start(Arc::downgrade(node)));
-    // Peers connect at the same port as clients. The transport serves their connections apart from
-    // those.
+    // Peers and clients share a port. From here on, peer connections are handed to the transport.
     entry.peers.send_replace(Peers::Talk(transport.clone()));
     let secrets = admission.secrets().clone();
     let wire = admission.wire().clone();
@@ -168,7 +168,7 @@ async fn serve_once(
     let (stop, stopped) = watch::channel(false);
     let (close, closed) = oneshot::channel::<()>();
     let closed = async move {
-        // A dropped sender means the same as a message from it.
+        // Dropping the sender also signals the close.
         let _gone = closed.await;
     };
     let accepting = tokio::spawn(connections::serve(acceptor, api, secrets, stopped, closed));
@@ -200,7 +200,8 @@ async fn serve_once(
 }
 
 impl Parts {
-    /// Finishes the requests in hand, whose connections end with `stop`, and closes the store.
+    /// Drains in-flight requests, closes client connections through `stop`, and closes the
+    /// transport and the store.
     async fn stop(self, stop: watch::Sender<bool>) -> anyhow::Result<()> {
         let node = self.node;
         tracing::info!(node = %node.name(), "draining");
@@ -210,14 +211,15 @@ impl Parts {
             while node.waiting() > 0 {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            // hyper still sends the last answers to clients, and the transport those to other nodes.
+            // Wait for the connections to close: the last responses to clients and peers may still
+            // be in transit.
             stop.closed().await;
         };
         if tokio::time::timeout(DRAIN, drained).await.is_err() {
             tracing::warn!("some requests were not finished in {DRAIN:?}");
         }
-        // Peers learn from refusals that this node stops. Requests that they forwarded before they
-        // knew are refused, too, instead of being lost with the connection.
+        // Peers learn of the shutdown from rejections. Linger so that requests they have already
+        // forwarded are rejected too, instead of being lost with the connection.
         tokio::time::sleep(connections::LINGER).await;
         self.transport.close().await;
         let (workers, store) = (self.workers, self.store);

@@ -1,10 +1,9 @@
-//! The author's way, done for real: a crate is made, tested, built, checked and
-//! pushed by the commands of docs/reconcilers.md, and a table folds with it. And
-//! what goes wrong on the way is told where it goes wrong.
+//! End-to-end tests of the module author's workflow in docs/reconcilers.md: create, test, build,
+//! check and push a crate, then use it in a table. Also checks the error message at each step.
 //!
-//! Wants cargo with its registry (or a copy of it) and a WebAssembly target; says
-//! SKIPPED, and why, where these are not to be had. What is compiled stays under
-//! `target/tmp`, so that only the first run takes minutes.
+//! Requires cargo with a registry or mirror, and a WebAssembly target; otherwise the tests print
+//! SKIPPED with the reason. Build output is cached under `target/tmp`, so only the first run takes
+//! minutes.
 
 use std::env;
 use std::fs;
@@ -15,11 +14,11 @@ use crate::common::{Cluster, KINFOLD, Plan, Shared, SharedCluster, eventually, s
 use serde_json::Value;
 use tempfile::TempDir;
 
-/// Larger than this, a small merge carries something that it should not: the
-/// built-ins have 20 to 110 kB.
+/// Size limit for the template module, to catch accidental bloat. Built-in modules are 20 to 110
+/// kB.
 const MAX_MODULE_BYTES: u64 = 150_000;
 
-/// One cluster for all tests of this file.
+/// Returns the cluster shared by all tests in this file.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::default()))
@@ -48,7 +47,7 @@ impl Ran {
         self
     }
 
-    /// It says this, on either stream.
+    /// Asserts that stdout or stderr contains `expected`.
     #[track_caller]
     fn says(self, wanted: &str) -> Self {
         assert!(
@@ -60,7 +59,8 @@ impl Ran {
         self
     }
 
-    /// The error is the last line of standard error, after cargo's own.
+    /// Asserts that the last line of stderr, after cargo's output, is a kinfold error containing
+    /// `expected`.
     #[track_caller]
     fn complains(self, wanted: &str) -> Self {
         let last = self.stderr.lines().last().unwrap_or_default();
@@ -70,15 +70,15 @@ impl Ran {
     }
 }
 
-/// An author at a shell: a folder, and the commands that are typed there.
+/// A temporary directory in which a test runs a module author's commands.
 struct Author {
     home: TempDir,
     crate_dir: PathBuf,
 }
 
 impl Author {
-    /// `kinfold reconciler new`; none, loudly, when cargo cannot get the crates
-    /// that it needs.
+    /// Runs `kinfold reconciler new`. Reports a skip and returns `None` if cargo cannot resolve the
+    /// dependencies.
     fn new(arguments: &[&str]) -> Option<Self> {
         let home = tempfile::Builder::new()
             .prefix("kinfold author ")
@@ -101,7 +101,7 @@ impl Author {
 
     fn command(&self, program: &str, arguments: &[&str]) -> Command {
         let mut command = Command::new(program);
-        // What the tests' own cargo and nodes are told is not meant for these.
+        // Do not pass the test runner's cargo, rustc and kinfold variables on to the child process.
         for (key, _) in env::vars_os() {
             let key = key.to_string_lossy().into_owned();
             let is_ours = key.starts_with("KINFOLD_") && key != "KINFOLD_WASM_TOOLCHAIN";
@@ -132,8 +132,8 @@ impl Author {
         self.run(KINFOLD, arguments)
     }
 
-    /// A command that may be given again, and is while no node answers in time: a machine that is
-    /// busy enough takes longer for a module than clients wait.
+    /// Runs an idempotent command, retrying on timeouts. On a loaded machine, compiling a module
+    /// can exceed the client's timeout.
     #[track_caller]
     fn insist(&self, arguments: &[&str]) -> Ran {
         const TIMES: usize = 20;
@@ -146,13 +146,14 @@ impl Author {
         self.kinfold(arguments)
     }
 
-    /// `kinfold reconciler push`.
+    /// Runs `kinfold reconciler push`, with retries.
     #[track_caller]
     fn push(&self, file: &str) -> Ran {
         self.insist(&["reconciler", "push", file])
     }
 
-    /// `kinfold reconciler build`; false, loudly, where there is no target.
+    /// Runs `kinfold reconciler build`. Reports a skip and returns false if the WebAssembly target
+    /// is missing.
     #[track_caller]
     fn build(&self) -> bool {
         let ran = self.kinfold(&["reconciler", "build"]);
@@ -173,12 +174,13 @@ impl Author {
     }
 }
 
-/// Where guests are compiled: kept from run to run.
+/// Returns cargo's target directory for modules, which is cached between runs.
 fn built() -> &'static Path {
     Path::new(concat!(env!("CARGO_TARGET_TMPDIR"), "/author"))
 }
 
-/// What the table answers in the end: nodes fetch a module when they need it.
+/// Waits until a node returns the expected value and sibling count. This can take a moment, because
+/// nodes fetch modules on demand.
 #[track_caller]
 fn reads(author: &Author, table: &str, node: usize, wanted: &str, siblings: u64) {
     let endpoint = cluster().nodes[node].endpoint();
@@ -216,7 +218,7 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
     author.push("wish-list.wasm").code(0).says("wish-list");
     author.insist(&["table", "set", "things", "--reconciler", "wish-list"]).code(0);
 
-    // Two writers who have not seen each other.
+    // Write two concurrent values through different nodes.
     author.insist(&["put", "things", "one", r#"{"fig":["ann"]}"#]).code(0);
     let elsewhere = cluster().nodes[1].endpoint();
     let put =
@@ -230,7 +232,7 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
         reads(&author, "things", node, folded, 2);
     }
 
-    // An unlawful merge: whoever comes last wins, by the order of the siblings.
+    // Make the merge non-commutative: the last sibling in input order wins.
     author.edit("self.0.entry(wish).or_default().extend(names);", "self.0.insert(wish, names);");
     author.run("cargo", &["test", "lawful"]).code(101).says("not order-free").says("KINFOLD_SEED=");
     assert!(author.build(), "it builds all the same");
@@ -240,11 +242,11 @@ fn from_new_to_a_table_that_folds_and_what_goes_wrong_on_the_way() {
         .says("not order-free")
         .complains("not lawful");
     author.push("wish-list.wasm").code(1).says("fold(a, b)").complains("not lawful");
-    // The table goes on with what it had.
+    // After the rejected push, the table still uses the previous module.
     reads(&author, "things", 0, folded, 2);
 
-    // No Rust at all: cargo's words, then one line of ours, and the old module
-    // stays.
+    // A syntax error prints cargo's output and one kinfold error line, and leaves the old module
+    // file intact.
     author.edit("use std::collections", "uze std::collections");
     let before = fs::read(&module).expect("the module");
     author
@@ -282,7 +284,8 @@ fn a_data_type_takes_operations() {
         .code(1)
         .complains("a vote needs a choice");
 
-    // Counting in one place counts what both have seen twice.
+    // Summing counts instead of taking the maximum double-counts shared votes, which the law check
+    // must detect.
     author.edit("*larger = count.max(*larger);", "*larger += count;");
     author.run("cargo", &["test", "lawful"]).code(101).says("not ").says("KINFOLD_SEED=");
 }
@@ -346,7 +349,7 @@ fn mistakes_are_told_in_a_line_that_says_what_to_do() {
         .complains("scripts/install-wasm-toolchain.sh");
 }
 
-/// A crate may need a flag for WebAssembly, as `getrandom` does for a backend of its own.
+/// A crate may need its own rustflags for WebAssembly, as `getrandom` does to select a backend.
 #[test]
 fn the_crates_own_flags_count() {
     let home = tempfile::tempdir().expect("a temporary folder");
@@ -370,7 +373,8 @@ fn the_crates_own_flags_count() {
             skipped("there is no WebAssembly target");
             return;
         }
-        // It compiles, and exports nothing.
+        // The crate compiles, so the flag was passed. The build only fails because nothing is
+        // exported.
         ran.code(1).complains("builds, and is no module");
     }
 }

@@ -1,7 +1,7 @@
-//! `kinfold bench` against a real cluster: what it writes, counts and refuses.
+//! Tests `kinfold bench` against a real cluster.
 //!
-//! No figure of speed is looked at: only that counts add up, that what was counted
-//! was done, and that a mistake is told before anything is measured.
+//! These tests do not check performance. They check that the counts are consistent, that counted
+//! operations were executed, and that invalid options are reported before measuring.
 
 use std::process::{Child, Command, Output, Stdio};
 
@@ -36,7 +36,7 @@ sort_keys = true
 reconciler = "pn-counter"
 "#;
 
-/// Three nodes for all tests of this file; each uses a table of its own.
+/// Returns the three-node cluster shared by this file's tests, each of which uses its own table.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::with(TABLES)))
@@ -60,8 +60,8 @@ fn output(server: &str, words: &str) -> Output {
     command(server, words).output().expect("it runs")
 }
 
-/// The report of a run that has to succeed. How much a second holds depends on the
-/// machine, so the run is repeated until it held `enough` operations.
+/// Runs a benchmark that must succeed and returns its JSON report. Repeats until a run has
+/// `min_operations`, because throughput depends on the machine.
 #[track_caller]
 fn measured(cluster: &Cluster, words: &str, enough: u64) -> Value {
     eventually("enough was measured", || {
@@ -84,7 +84,7 @@ fn measured(cluster: &Cluster, words: &str, enough: u64) -> Value {
     })
 }
 
-/// The items are there.
+/// Runs only the benchmark's load phase and returns the report.
 #[track_caller]
 fn loaded(cluster: &Cluster, words: &str) -> Value {
     measured(cluster, &format!("{words} --load-only"), 0)
@@ -98,7 +98,7 @@ fn count(report: &Value, operation: &str, outcome: &str) -> u64 {
     report["operations"][operation]["outcomes"][outcome]["count"].as_u64().unwrap_or(0)
 }
 
-/// Every operation is in one place, and there is nothing else.
+/// Asserts that a report's per-outcome, per-operation and total counts agree.
 #[track_caller]
 fn adds_up(report: &Value) {
     let mut steps = 0;
@@ -130,7 +130,7 @@ fn adds_up(report: &Value) {
     }
 }
 
-/// Loading is complete, and doing it again changes nothing: no siblings arise.
+/// The load phase writes every key, and repeating it creates no siblings.
 #[test]
 fn items_are_loaded_once() {
     let cluster = cluster();
@@ -146,7 +146,7 @@ fn items_are_loaded_once() {
     }
     cluster.at(0).get(&item("loaded", "bench-150")).is(404);
 
-    // More keys, and another length: what is there is written over, not beside.
+    // Loading with a different value size overwrites existing items instead of adding siblings.
     let more = loaded(&cluster, "--table loaded --keys 200 --value-bytes 40 --connections 4");
     assert_eq!(number(&more["loaded"]["written"]), 200);
     for key in [0, 149, 150, 199] {
@@ -158,7 +158,7 @@ fn items_are_loaded_once() {
 #[test]
 fn what_was_counted_was_done() {
     let cluster = cluster();
-    // Alone, a client has seen everything that it writes over.
+    // A single client always has the latest context, so its updates create no siblings.
     let report = measured(
         &cluster,
         "--table mixed --keys 20 --connections 1 --seconds 1 --workload a --contexts shared",
@@ -172,7 +172,7 @@ fn what_was_counted_was_done() {
         cluster.at(0).get(&item("mixed", format!("bench-{key}"))).is(200);
     }
 
-    // Every insert is there under its own name, and no more than were counted.
+    // Each insert creates its own key, and no key exists beyond the reported count.
     let report = measured(
         &cluster,
         "--table mixed --keys 20 --connections 3 --seconds 1 --workload put --value-bytes 10",
@@ -188,7 +188,8 @@ fn what_was_counted_was_done() {
     }
     cluster.at(1).get(&at(20 + inserted)).is(404);
 
-    // Readers of the newest read what inserts have left, and sort keys are given.
+    // Workload d (read latest) reads the inserted items, and supplies sort keys where the table
+    // needs them.
     let report = measured(
         &cluster,
         "--table sorted --keys 20 --connections 3 --seconds 1 --workload d --r 1",
@@ -210,7 +211,7 @@ fn an_open_loop_accounts_for_all_that_was_due() {
     let due = number(&report["open_loop"]["due"]);
     assert_eq!(due, 200);
     assert!(report["open_loop"]["waited_us"]["p50"].is_u64(), "{report}");
-    // Far more than there are connections for: what was not sent is told.
+    // At a rate far beyond the capacity of one connection, the report counts the unsent requests.
     let report = measured(
         &cluster,
         "--table paced --no-load --keys 20 --connections 1 --seconds 1 --workload c --rate 1000000",
@@ -330,7 +331,7 @@ fn mistakes_are_told_before_anything_is_measured() {
         (&server, "--keys 1", 2, "--table"),
         (&"ftp://x".to_owned(), "--table small", 2, "no endpoint"),
     ] {
-        // What would be refused anyway must not load first.
+        // An invalid invocation must fail before the load phase writes anything.
         let more = match part {
             "without --no-load first" => " --no-load",
             "--plot" => " --plot /nowhere/plot.svg",

@@ -1,4 +1,4 @@
-//! Following the changes of a table, on real processes.
+//! Tests the change feed on real server processes.
 
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
@@ -26,7 +26,7 @@ reconciler = \"lww\"
 
 const CARTS: &str = "/v1/tables/carts/changes";
 
-/// What a request for changes answers: items by their keys, and the cursor.
+/// Requests one page of a change feed. Returns the changed items and the next cursor.
 fn ask(cluster: &Cluster, node: usize, path: &str, cursor: &str) -> (Vec<Value>, String) {
     let path = format!("{path}?cursor={cursor}");
     let told = cluster.at(node).get(&path).is(200).document();
@@ -40,7 +40,7 @@ fn a_reader_is_told_what_items_are_now() {
     cluster.at(0).put(&item("carts", "old"), "{}").is(204);
     let (none, begun) = ask(&cluster, 0, CARTS, "");
     assert_eq!(none, [] as [Value; 0], "it begins now");
-    // Two who have not seen each other, at two nodes, read at a third.
+    // Write concurrently through two nodes, and read the feed from a third.
     let alice = item("carts", "alice");
     cluster.at(0).put(&alice, r#"{"apple":1}"#).is(204);
     cluster.at(1).put(&alice, r#"{"pear":2}"#).is(204);
@@ -62,11 +62,11 @@ fn a_reader_is_told_what_items_are_now() {
     });
     assert_eq!(carts.len(), 2, "{carts:?}");
     assert_eq!(carts["bob"].get("value"), None);
-    // Nothing comes twice, and everything comes again to who asks for it.
+    // The latest cursor returns no duplicates, and `start` replays everything.
     assert_eq!(ask(&cluster, 2, CARTS, &cursor).0, [] as [Value; 0]);
     assert_eq!(ask(&cluster, 1, CARTS, "start").0.len(), 3);
 
-    // What ends by itself is told within a minute.
+    // An item's expiry appears in the feed within a minute.
     let (_, since) = ask(&cluster, 0, "/v1/tables/sessions/changes", "");
     let session = format!("{}?expires=1s", item("sessions", "s"));
     let written = cluster.at(0).put(&session, "x").is(204);
@@ -100,7 +100,7 @@ fn what_cannot_be_followed_is_told_in_words() {
     }
     let empty = http.get(&format!("{CARTS}?cursor=start&limit=0")).is(200);
     assert_eq!(empty.document()["items"], json!([]));
-    // From 0 to a thousand, and the rest with the cursor.
+    // `limit` bounds the page size, and the cursor returns the remaining changes.
     for number in 0..5 {
         http.put(&item("carts", format!("{number}")), "{}").is(204);
     }
@@ -113,7 +113,7 @@ fn what_cannot_be_followed_is_told_in_words() {
         path = format!("{CARTS}?limit=2&cursor={cursor}");
     }
     assert_eq!(counts.iter().sum::<usize>(), 5);
-    // Changes that are kept no more begin anew.
+    // Disabling and re-enabling the change feed invalidates old cursors.
     let setting = |value: Value| {
         let request = Request::new(hyper::Method::PATCH, "/v1/tables/carts");
         let request = request.body(value.to_string());
@@ -125,7 +125,7 @@ fn what_cannot_be_followed_is_told_in_words() {
     http.put(&item("carts", "unnoticed"), "{}").is(204);
     http.send(setting(json!({"changes": "2h"}))).is(200);
     until("they are kept again", || http.get(CARTS).status.as_u16() == 200);
-    // Another owner may be asked, which notes the break a moment later.
+    // Retry, because the request may reach a primary that has not recorded the gap yet.
     let late = eventually("the cursor means nothing any more", || {
         let reply = http.get(&format!("{CARTS}?cursor={cursor}"));
         match reply.status.as_u16() {
@@ -136,7 +136,7 @@ fn what_cannot_be_followed_is_told_in_words() {
     assert_eq!(late.document()["code"], "cursor_expired");
 }
 
-/// A search index, a cache or another system that is kept in step.
+/// A downstream copy of a table, such as a search index or cache, maintained from the change feed.
 #[derive(Default)]
 struct Copy(BTreeMap<Vec<u8>, Vec<u8>>);
 
@@ -173,7 +173,7 @@ fn a_copy_is_kept_in_step_while_nodes_die() {
         cursor = copy.take(changes);
         count
     };
-    // All are written three times, and every third is deleted in the end.
+    // Write every item in three rounds; the last round deletes every third item instead.
     for round in 0..3 {
         for number in 0..ITEMS {
             let path = item("sessions", format!("{number}"));
@@ -187,9 +187,9 @@ fn a_copy_is_kept_in_step_while_nodes_die() {
             }
         }
         match round {
-            // The one that has been read until now, which comes back as it was.
+            // Kill the node that has been serving the feed. It later restarts with its data.
             0 => cluster.nodes[0].kill9(),
-            // Another, which has lost its disk.
+            // Restart the first node, and wipe the disk of another.
             1 => {
                 cluster.restart(0);
                 cluster.wait_seen(1, 0, true);
@@ -215,7 +215,7 @@ fn a_copy_is_kept_in_step_while_nodes_die() {
 fn a_stream_says_where_it_is() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     let client = Client::new(&cluster.nodes[0].endpoint()).expect("an endpoint");
-    // One without items would say where it is without a pause.
+    // A stream with `limit=0` is rejected, because it would emit cursors in a busy loop.
     let empty = Request::get(CARTS).query("limit", "0");
     let empty = with(empty, "accept", "application/x-ndjson");
     cluster.at(0).send(empty).refused(400, "bad_request");
@@ -229,7 +229,7 @@ fn a_stream_says_where_it_is() {
         let items = lines.iter().filter(|line| !is_mark(line)).count();
         match &lines[..] {
             [_] => begins.send(()).expect("somebody writes"),
-            // While nothing changes it still says where it is.
+            // An idle stream keeps emitting its cursor.
             [.., one, other] if items == 3 && is_mark(one) && is_mark(other) => done.notify_one(),
             _ => {}
         }
@@ -254,7 +254,7 @@ fn a_stream_says_where_it_is() {
     assert_eq!(rest, [] as [Value; 0]);
 }
 
-/// The program in docs/changes.md, as it stands there, through a node's death.
+/// Runs the Python example from docs/changes.md verbatim while a node is killed.
 #[test]
 fn the_index_of_the_page_stays_in_step() {
     const INDEX: &str = "

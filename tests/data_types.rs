@@ -1,6 +1,5 @@
-//! The data types `or-set` and `lww-map` over HTTP: operations at several nodes
-//! at once, folded to what every node shows. And a guest in C, from its upload to
-//! the values that it folds.
+//! Tests that concurrent `or-set` and `lww-map` operations converge on all nodes, and that a module
+//! written in C can be uploaded and used.
 
 use std::fs;
 use std::path::Path;
@@ -18,13 +17,13 @@ reconciler = "or-set"
 reconciler = "lww-map"
 "#;
 
-/// Three nodes for all tests of this file; each uses keys of its own.
+/// Returns the three-node cluster shared by this file's tests, each of which uses its own keys.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS)))
 }
 
-/// Applies these operations at the same time, each at a node of its own.
+/// Applies the operations concurrently, each through the given node.
 fn at_once(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
     let barrier = Barrier::new(operations.len());
     thread::scope(|scope| {
@@ -38,7 +37,8 @@ fn at_once(cluster: &Cluster, path: &str, operations: &[(usize, Value)]) {
     });
 }
 
-/// What all nodes show, once they were asked for all copies.
+/// Reads an item with `r=all` through every node, asserts that the values are equal, and returns
+/// the value.
 #[track_caller]
 fn everywhere(cluster: &Cluster, path: &str) -> Value {
     let shown: Vec<Value> = cluster
@@ -71,7 +71,7 @@ fn a_set_keeps_what_is_added_and_not_what_is_removed() {
             ],
         );
         assert_eq!(everywhere(&cluster, &path), json!([1, "fig"]), "round {round}");
-        // Another spelling of an element is the same element.
+        // Elements are compared as JSON values, so `1.0` equals `1`.
         let reply = cluster.at(round % 3).post(&format!("{path}/operations"), r#"{"remove":1.0}"#);
         assert_eq!(reply.is(200).document(), json!(["fig"]));
     }
@@ -127,7 +127,7 @@ fn fields_are_written_apart_and_an_unset_holds() {
     }
 }
 
-/// One C file, no header, no library: what clang makes of it is uploaded as it is.
+/// The module is the unmodified clang output for one C file without headers or libraries.
 #[test]
 fn a_guest_in_c_folds() {
     let cluster = cluster();
@@ -158,7 +158,8 @@ fn a_guest_in_c_folds() {
             match reply.status.as_u16() {
                 200 => {
                     assert_eq!(reply.body, [0, 2 | 4, 0x80][..]);
-                    // None where a write has folded already: it is eager.
+                    // The header is absent if the eager module already merged the siblings during a
+                    // write.
                     if let Some(by) = reply.header("kinfold-reconciler") {
                         assert!(by.starts_with("bitmap@sha256:"), "{by}");
                     }

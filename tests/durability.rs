@@ -1,5 +1,5 @@
-//! What was acknowledged is there, and no dot is minted twice, however often
-//! nodes are killed with writes in hand.
+//! Tests that acknowledged writes survive, and that no dot is reused, when nodes are repeatedly
+//! killed with writes in flight.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -10,21 +10,18 @@ use crate::common::http::values;
 use crate::common::{Cluster, Expect, Http, Plan, Request, item, until};
 
 const TABLES: &str = "[tables.raw]\nmax_siblings = 10000\n";
-/// How often a node is killed.
 const KILLS: usize = 5;
-/// How many writes have to be acknowledged between two kills.
+/// Number of writes that must be acknowledged between two kills.
 const WRITES_PER_KILL: usize = 40;
-/// How many writers there are at once.
 const WRITERS: usize = 4;
-/// How many items the blind writers write to, over and over.
+/// Number of items that all writers repeatedly write without a causal context.
 const BLIND_ITEMS: usize = 3;
 
-/// What one writer was told: the values of the writes that were acknowledged,
-/// by path.
+/// The (path, value) pairs of acknowledged writes.
 type Acknowledged = Vec<(String, String)>;
 
-/// Writes until told to stop: items of its own, and blindly to shared ones.
-/// Nodes die under it, so only what is acknowledged counts.
+/// Writes until stopped, alternating between unique items and blind writes to shared items. Returns
+/// the acknowledged writes.
 fn write(
     http: &Http,
     label: &str,
@@ -46,7 +43,7 @@ fn write(
                 acknowledged.push((path, value));
                 done.fetch_add(1, Ordering::Relaxed);
             }
-            // Nobody promised anything.
+            // A failed write has no durability guarantee, so it is not recorded.
             Ok(reply) => {
                 let status = reply.status.as_u16();
                 assert!(matches!(status, 503 | 504), "{}", reply.problem().detail);
@@ -58,7 +55,8 @@ fn write(
     acknowledged
 }
 
-/// Lets writers write while `disturb` is called again and again.
+/// Runs concurrent writers while calling `inject_fault` repeatedly. Returns all acknowledged
+/// writes.
 fn write_under(targets: &[(Http, usize)], mut disturb: impl FnMut(usize)) -> Acknowledged {
     let (done, stop) = (AtomicUsize::new(0), AtomicBool::new(false));
     thread::scope(|scope| {
@@ -82,7 +80,8 @@ fn write_under(targets: &[(Http, usize)], mut disturb: impl FnMut(usize)) -> Ack
     })
 }
 
-/// Checks that every acknowledged value is there, and that dots are distinct.
+/// Asserts that every acknowledged value is stored exactly once, and that each item's dots are
+/// unique.
 fn check(http: &Http, query: &str, acknowledged: &[(String, String)]) {
     let mut by_path: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
     for (path, value) in acknowledged {
@@ -115,7 +114,7 @@ fn a_lone_node_keeps_what_it_acknowledged() {
         cluster.restart(0);
     });
     check(cluster.at(0), "&r=1", &acknowledged);
-    // It is on the disk, not only in what the last process remembers.
+    // Restart once more, to show that the data is on disk and not only in memory.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));
     cluster.restart(0);
     check(cluster.at(0), "&r=1", &acknowledged);
@@ -131,7 +130,7 @@ fn three_nodes_keep_what_any_of_them_acknowledged() {
         cluster.nodes[node].kill9();
         cluster.restart(node);
     });
-    // All at once, as when the power fails in a rack, but for the disks.
+    // Kill all nodes at once, like a rack power failure except that unsynced writes survive.
     for node in &cluster.nodes {
         node.kill9();
     }
@@ -149,7 +148,7 @@ fn three_nodes_keep_what_any_of_them_acknowledged() {
 fn a_node_whose_store_is_damaged_comes_back_without_it() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     let damaged = &cluster.nodes[2];
-    // With two copies of everything, the loss of one loses nothing.
+    // With `w=2`, losing one replica loses no acknowledged write.
     let targets: Vec<(Http, usize)> = [0, 1, 2].map(|node| (cluster.at(node).clone(), 2)).into();
     let acknowledged = write_under(&targets, |kill| {
         if kill % 2 == 0 {
@@ -182,7 +181,8 @@ fn a_node_ends_without_its_directory_and_is_filled_again() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
     let bare = &cluster.nodes[2];
     let acknowledged = write_under(&[(cluster.at(2).clone(), 2)], |_| {
-        // At once: SQLite would make some files again while others go.
+        // Rename the directory atomically; during a recursive delete, SQLite would recreate some
+        // files.
         let away = cluster.dir().join("away");
         fs::rename(bare.data_dir(), &away).expect("it moves");
         assert!(!bare.wait_end().success(), "it does not end well");

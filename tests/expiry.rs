@@ -1,4 +1,4 @@
-//! Items that end, on real processes.
+//! Tests item expiry (TTL) on real server processes.
 
 use std::time::UNIX_EPOCH;
 
@@ -22,7 +22,8 @@ reconciler = \"pn-counter\"
 reconciler = \"cart-union\"
 ";
 
-/// When a header says that the item ends, in seconds since the Unix epoch.
+/// Parses the `Kinfold-Expires` header as Unix seconds. Returns `None` if the item has no expiry
+/// time.
 fn ends_s(reply: &Reply) -> Option<u64> {
     let ends = humantime::parse_rfc3339(reply.header("kinfold-expires")?).expect("a time");
     let since = ends.duration_since(UNIX_EPOCH).expect("after 1970");
@@ -32,21 +33,21 @@ fn ends_s(reply: &Reply) -> Option<u64> {
 #[test]
 fn an_item_ends_everywhere_and_what_follows_is_new() {
     let cluster = Cluster::start(3, Plan::with(TABLES));
-    // What a write says, what the table says, and neither.
+    // The table's TTL is the default; a write can override or disable it.
     let session = item("sessions", "a");
     cluster.at(0).put(&session, "table").is(204);
     let by_table = ends_s(&cluster.at(1).get(&session).is(200)).expect("the table says so");
     let write = format!("{session}?expires=2d");
     cluster.at(0).put(&write, "write").is(204);
     let by_write = ends_s(&cluster.at(1).get(&session).is(200)).expect("the write says so");
-    // 47 hours later, and as long as the test took.
+    // The expiry times differ by 47 hours plus the time between the two writes.
     let later_s = by_write - by_table - 47 * 3_600;
     assert!(later_s < 60, "{later_s}");
     let write = format!("{session}?expires=never");
     cluster.at(0).put(&write, "never").is(204);
     assert_eq!(ends_s(&cluster.at(1).get(&session).is(200)), None);
 
-    // Two writers who have not seen each other: the item lasts until both have ended.
+    // With two concurrent writes, the item exists until both have expired.
     let mut tries = 0;
     let raw = eventually("the second writes before the first has ended", || {
         tries += 1;
@@ -66,18 +67,18 @@ fn an_item_ends_everywhere_and_what_follows_is_new() {
         }
     });
     assert!(gone.context().is_some(), "it covers what has ended");
-    // Each by its own clock, which differ by milliseconds.
+    // Each node uses its own clock, so expiry can differ by milliseconds.
     let is_gone = |path: &str| (0..3).all(|node| cluster.at(node).get(path).status == 404);
     until("it has ended everywhere", || is_gone(&format!("{raw}?siblings=true")));
     until("no list has any", || {
         let listed = cluster.at(0).get("/v1/tables/raw/items").is(200);
         listed.document()["items"] == json!([])
     });
-    // A writer who has seen nothing finds nothing beside what it writes.
+    // A blind write after expiry does not conflict with the expired values.
     cluster.at(0).put(&raw, "new").is(204);
     assert_eq!(cluster.at(1).get(&raw).is(200).text(), "new");
 
-    // An operation starts anew, too.
+    // An operation on an expired counter starts from zero.
     let counter = item("counters", "a");
     cluster.at(0).post(&format!("{counter}/operations?expires=1s"), "{\"add\":5}").is(200);
     until("the counter has ended", || is_gone(&counter));
@@ -98,7 +99,7 @@ fn what_has_ended_is_removed_and_stays_away() {
     for answer in answers {
         assert!(matches!(answer, Answer::Written(_)), "{answer:?}");
     }
-    // One node misses it.
+    // Kill one node, so that it misses the removal.
     cluster.nodes[2].kill9();
     let removed = || {
         let count = |node: usize| {

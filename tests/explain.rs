@@ -1,5 +1,5 @@
-//! `?explain=true` over real processes and real modules: which replicas answered,
-//! which siblings went into the answer, and what the module did with them.
+//! Tests `?explain=true` on real nodes. An explained read reports which replicas responded, which
+//! siblings they held, and how the module merged them.
 
 use std::fs;
 use std::path::Path;
@@ -25,7 +25,8 @@ reconciler = "cart-union"
 reconciler = "pn-counter"
 "#;
 
-/// A module that spins until its fuel is gone takes seconds where others want the cores, too.
+/// A long timeout, because a module that spins until it runs out of fuel takes seconds on a busy
+/// machine.
 const PATIENT: &str = "timeout_ms=60000";
 
 fn cluster() -> Shared {
@@ -54,7 +55,7 @@ fn list<'a>(value: &'a Value, key: &str) -> &'a [Value] {
     value[key].as_array().expect("a list")
 }
 
-/// What must hold of every explanation: what it says of a plain read is so.
+/// Asserts that an explanation has the same status, context and content type as a normal read.
 #[track_caller]
 fn agrees_with_a_plain_read(node: &Node, item: &str, explained: &Value) {
     let plain = node.http().get(&format!("{item}?{PATIENT}"));
@@ -72,8 +73,7 @@ fn a_value_without_a_conflict() {
     let cluster = cluster();
     let node = &cluster.nodes[0];
     let name = item("raw", "plain");
-    // A quorum's answer would leave the third replica free to be asked before it
-    // has the write.
+    // Use `w=all`, so that the third replica has the write before it is read.
     node.http().put(&format!("{name}?w=all"), "hello").is(204);
     let told = explain(node, &name, "&r=all");
     assert_eq!(told["outcome"], "value", "{told}");
@@ -130,7 +130,7 @@ fn siblings_that_a_module_folds() {
         assert!(story.contains("3 siblings") && story.contains("cart-union"), "{story}");
         agrees_with_a_plain_read(node, &name, &told);
     }
-    // Fuel is deterministic, wherever the fold ran.
+    // Fuel consumption is the same on every node.
     let fuel = |node: usize| explain(&cluster.nodes[node], &name, "")["fuel"].clone();
     assert_eq!(fuel(0), fuel(1));
 }
@@ -150,7 +150,7 @@ fn siblings_that_nobody_folds_and_tombstones() {
     assert_eq!(siblings[0]["hash"], Value::Null);
     agrees_with_a_plain_read(node, &name, &told);
 
-    // A blind write beside the tombstone.
+    // A blind write becomes a sibling of the tombstone.
     node.http().put(&name, "two").is(204);
     let told = explain(node, &name, "");
     assert_eq!((&told["outcome"], &told["status"]), (&json!("siblings"), &json!(300)), "{told}");
@@ -286,7 +286,8 @@ fn wrong_questions_are_refused() {
     reply.refused(404, "no_such_table");
     let write = cluster.at(0).put(&format!("{name}?explain=true"), "x");
     write.refused(400, "bad_request");
-    // What is explained is not a representation that could be unchanged.
+    // An explained read ignores `If-None-Match`, because it is not a cacheable representation of
+    // the item.
     cluster.at(0).put(&name, "x").is(204);
     let request = with(Request::get(format!("{name}?explain=true")), "if-none-match", "*");
     cluster.at(0).send(request).is(200);
@@ -330,7 +331,7 @@ fn the_command_tells_the_story() {
     assert_eq!(code, Some(0), "{err}");
     let told: Value = serde_json::from_str(&out).expect("one JSON document");
     assert_eq!(told["outcome"], "folded");
-    // What a plain read fails on is explained all the same.
+    // `--explain` succeeds even if a normal read would fail.
     let (code, out, _) = run(&["get", "baskets", "nothing", "--explain"]);
     assert_eq!(code, Some(0));
     assert!(out.contains("404 not_found"), "{out}");

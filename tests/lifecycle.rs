@@ -1,5 +1,5 @@
-//! The life of a module: durable before it is acknowledged, rolled back, pinned,
-//! fetched by whoever missed it, quarantined while it fails, and deleted.
+//! Tests the module lifecycle: durable upload, rollback, pinning, fetching missed versions,
+//! quarantine and deletion.
 
 use std::fs;
 use std::path::Path;
@@ -20,10 +20,9 @@ fn wasm(name: &str) -> Vec<u8> {
     fs::read(folder.join(name)).expect("a prebuilt module")
 }
 
-/// Uploads the module that does what values say: it concatenates, unless told
-/// otherwise.
+/// Uploads a prebuilt module under `name`, even if it is unlawful, and returns the response body.
 fn upload(cluster: &Cluster, node: usize, name: &str, file: &str) -> Value {
-    // Compiling it on every node takes a debug build a while.
+    // Use a long timeout, because a debug build compiles the module slowly on every node.
     let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
     cluster.at(node).put(&path, wasm(file)).is(201).document()
 }
@@ -33,7 +32,8 @@ fn make_table(cluster: &Cluster, node: usize, name: &str, definition: &Value) {
     cluster.at(node).put(&path, definition.to_string()).is(201);
 }
 
-/// What a node makes of the siblings of an item, once it folds them.
+/// Waits until a node returns an item's merged value. Returns the value and the
+/// `Kinfold-Reconciler` header.
 fn folded(cluster: &Cluster, node: usize, path: &str) -> (String, String) {
     eventually("the item is folded", || {
         let reply = cluster.at(node).get(path);
@@ -47,7 +47,7 @@ fn folded(cluster: &Cluster, node: usize, path: &str) -> (String, String) {
     })
 }
 
-/// Two siblings.
+/// Writes `value` twice without a context, creating two siblings.
 fn conflict(cluster: &Cluster, node: usize, path: &str, value: &str) {
     for _ in 0..2 {
         eventually("a write is taken", || {
@@ -71,7 +71,7 @@ fn an_upload_outlives_the_node_that_took_it() {
     make_table(&cluster, 0, "before", &json!({}));
     let told = upload(&cluster, 0, "mine", "test/misbehave.wasm");
     make_table(&cluster, 0, "wishes", &json!({"reconciler": "mine"}));
-    // Killed as soon as it has answered, and its disk with it.
+    // Kill and wipe the node right after it acknowledges.
     cluster.nodes[0].kill9();
     cluster.nodes[0].forget();
     for node in [1, 2] {
@@ -91,7 +91,7 @@ fn an_upload_outlives_the_node_that_took_it() {
         assert_eq!(value, "xx");
         assert_eq!(by, format!("mine@{}", told["digest"].as_str().expect("text")));
     }
-    // It comes back with nothing, and learns all of it from the others.
+    // The wiped node fetches the catalog, module and data from its peers.
     cluster.restart(0);
     assert_eq!(folded(&cluster, 0, &path).0, "xx");
 }
@@ -115,7 +115,7 @@ fn a_minority_takes_nothing_and_a_majority_goes_on() {
         .delete("/v1/reconcilers/mine?confirm=mine&timeout_ms=1000")
         .refused(503, "quorum_unmet");
     cluster.at(0).get("/v1/reconcilers/mine").is(200);
-    // Two of three are enough.
+    // With two of three nodes up, changes succeed again.
     cluster.nodes[1].resume();
     upload(&cluster, 0, "other", "test/misbehave.core.wasm");
     make_table(&cluster, 0, "t", &json!({"reconciler": "other"}));
@@ -135,7 +135,7 @@ fn a_node_that_was_away_fetches_what_it_missed_and_folds_with_one_digest() {
     let second = upload(&cluster, 0, "mine", "test/misbehave.core.wasm");
     assert_ne!(first["digest"], second["digest"]);
     cluster.restart(2);
-    // Whatever it answers meanwhile comes of one digest or of none.
+    // While catching up, the node merges with the old or the new version, or returns siblings.
     let by_second = format!("mine@{}", second["digest"].as_str().expect("text"));
     let by_first = format!("mine@{}", first["digest"].as_str().expect("text"));
     until("it folds with the one that it missed", || {
@@ -179,7 +179,7 @@ fn a_rollback_moves_tables_but_no_pins_and_is_undone_by_another() {
     assert_eq!(told["rolled_back"], json!({"from": second, "to": first, "changed": true}));
     assert_eq!(folds_with(2, "follows"), Some(first.clone()));
     assert_eq!(folds_with(2, "pinned"), Some(second.clone()));
-    // Lost with the node that took it? No.
+    // The rollback must survive the loss of the node that accepted it.
     cluster.nodes[2].kill9();
     cluster.nodes[2].forget();
     for node in [0, 1] {
@@ -233,7 +233,7 @@ fn a_module_in_use_is_not_deleted_and_one_that_is_deleted_stays_so() {
     let detail = reply.refused(409, "reconciler_in_use");
     assert!(detail.contains("the table wishes"), "{detail}");
     cluster.at(0).delete("/v1/reconcilers/lww?confirm=lww").refused(409, "built_in");
-    // One node sleeps through it, and must not bring it back.
+    // A node that is down during the deletion must not resurrect the module.
     cluster.nodes[2].kill9();
     let table = "/v1/tables/wishes?confirm=wishes&timeout_ms=60000";
     cluster.at(0).delete(table).is(204);
@@ -244,14 +244,14 @@ fn a_module_in_use_is_not_deleted_and_one_that_is_deleted_stays_so() {
             cluster.at(node).get("/v1/reconcilers/mine").status.as_u16() == 404
         });
     }
-    // A new life under the name shares nothing with the old one.
+    // A new module with the same name starts with an empty history.
     upload(&cluster, 2, "mine", "test/misbehave.core.wasm");
     let document = shown(&cluster, 2, "mine");
     assert_eq!(document["versions"].as_array().map(Vec::len), Some(1));
     assert_eq!(document["history"].as_array().map(Vec::len), Some(1));
 }
 
-/// What the metrics of a node say.
+/// Returns the value of the node's metric whose line starts with `line`.
 fn metric(cluster: &Cluster, node: usize, line: &str) -> f64 {
     let text = cluster.at(node).get("/metrics").is(200).text();
     let found = text.lines().find_map(|one| one.strip_prefix(line)?.trim().parse().ok());
@@ -281,7 +281,7 @@ fn one_poisoned_item_harms_nobody_else() {
     let failures = health["failures"].as_u64().expect("a count");
     assert!(failures < 20, "{failures} of 40 reads burnt their fuel");
     assert!(health["spared"].as_u64() > Some(20), "{health}");
-    // Put right by a client, it is folded again at once.
+    // Once a client overwrites the bad siblings, the item is merged again immediately.
     let token = cluster.at(0).get(&poison).is(300);
     let token = token.header("kinfold-context").expect("a context").to_owned();
     cluster.at(0).put_with(&poison, "x", &token).is(204);
@@ -308,10 +308,10 @@ fn a_module_that_fails_everywhere_is_quarantined_and_a_rollback_ends_it() {
     let gauge = "kinfold_reconciler_quarantined{name=\"mine\"}";
     assert_eq!(metric(&cluster, 0, gauge), 1.0);
     let good = item("t", "good");
-    // Writes are taken all the same.
+    // Writes are still accepted during quarantine.
     conflict(&cluster, 0, &good, "x");
     let before = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
-    // One of the two may be the probe.
+    // Read two items, because one of the reads may be let through as a probe.
     let why = ["bad3", "bad4"].map(|key| {
         let reply = cluster.at(0).get(&item("t", key)).is(300);
         let why = reply.header("kinfold-reconcile-error");
@@ -321,7 +321,7 @@ fn a_module_that_fails_everywhere_is_quarantined_and_a_rollback_ends_it() {
     let after = metric(&cluster, 0, "kinfold_reconciler_runs_total{name=\"mine\"}");
     assert!(after <= before + 1.0, "one probe at most: {before}, then {after}");
 
-    // Good items get it out by themselves, a probe now and then.
+    // Periodic probes on healthy items end the quarantine automatically.
     until("probes have ended the quarantine", || {
         std::thread::sleep(Duration::from_millis(20));
         cluster.at(0).get(&good);
@@ -330,7 +330,7 @@ fn a_module_that_fails_everywhere_is_quarantined_and_a_rollback_ends_it() {
     assert_eq!(cluster.at(0).get(&good).is(200).text(), "xx");
     assert_eq!(metric(&cluster, 0, gauge), 0.0);
 
-    // In again, and out by a rollback, at once.
+    // Trigger the quarantine again; a rollback must end it immediately.
     until("it is quarantined again", || {
         for number in 0..16 {
             cluster.at(0).get(&item("t", format!("bad{number}")));

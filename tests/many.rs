@@ -1,4 +1,4 @@
-//! Lists and batches on real processes, while nodes are killed and lose their disks.
+//! Tests scans and batches on real nodes while nodes are killed and wiped.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -11,12 +11,12 @@ use serde_json::json;
 
 const TABLES: &str = "[tables.events]\nsort_keys = true\n\n[tables.raw]\n";
 
-/// How many items are there all the time.
+/// Number of items that exist throughout the test.
 const KEPT: usize = 2_500;
-/// How many items come and go meanwhile.
+/// Number of items that are repeatedly written and deleted during the scans.
 const MOVED: usize = 60;
 
-/// A client of all nodes.
+/// Creates a client with all nodes as endpoints.
 fn client(cluster: &Cluster) -> Client {
     Client::new(&cluster.seeds().join(",")).expect("endpoints")
 }
@@ -37,7 +37,7 @@ fn a_list_is_whole_while_nodes_die_and_lose_their_disks() {
     for answer in &answers {
         assert!(matches!(answer, Answer::Written(_)), "{answer:?}");
     }
-    // All copies are there before the first is lost.
+    // Wait for full replication before destroying a replica.
     cluster.wait_no_hints();
 
     let (is_over, passes) = (AtomicBool::new(false), AtomicUsize::new(0));
@@ -49,7 +49,7 @@ fn a_list_is_whole_while_nodes_die_and_lose_their_disks() {
                 passes.fetch_add(1, Ordering::SeqCst);
             }
         });
-        // Items beyond those come and go, so that pages go through tombstones.
+        // Write and delete additional items, so that scans encounter tombstones.
         scope.spawn(|| {
             let events = client.table("events");
             for number in (KEPT..KEPT + MOVED).cycle() {
@@ -84,7 +84,8 @@ fn a_list_is_whole_while_nodes_die_and_lose_their_disks() {
     });
 }
 
-/// Goes through the table once, by pages, at whichever node answers.
+/// Scans the table page by page, and asserts that no stable item is missing and no item appears
+/// twice.
 fn read_all(client: &Client) {
     let events = client.table("events");
     let mut found: BTreeMap<Vec<u8>, usize> = BTreeMap::new();

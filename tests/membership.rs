@@ -1,4 +1,5 @@
-//! How nodes find each other, remember it, agree on tables, and part.
+//! Tests cluster membership on real nodes: discovery, restarts, table propagation, decommissioning
+//! and removal.
 
 use std::process::{Command, Output, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -43,7 +44,7 @@ fn a_cluster_remembers_itself_without_its_seeds() {
     cluster.at(0).put(&format!("{path}?w=all"), "v").is(204);
     for node in &cluster.nodes {
         node.kill9();
-        // Nobody listens there.
+        // Replace the seeds with an unreachable address.
         node.configure(&[format!("127.0.0.1:{}", free_port())], TABLES);
     }
     for node in cluster.nodes.iter().rev() {
@@ -53,7 +54,7 @@ fn a_cluster_remembers_itself_without_its_seeds() {
     for node in &cluster.nodes {
         assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), "v");
     }
-    // An orderly end is no leave either.
+    // A graceful shutdown does not remove a node from the cluster.
     assert_eq!(cluster.nodes[1].stop().code(), Some(0));
     assert_eq!(cluster.nodes[0].members(), ["a", "b", "c"]);
     cluster.wait_seen(0, 1, false);
@@ -94,7 +95,7 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
     c.http().get("/healthz").is(200);
     c.http().put("/v1/tables/made", "{}").refused(503, "not_ready");
 
-    // What b remembers goes before what its seed list says now, since it is not alone.
+    // Once b has a peer, its stored membership takes precedence over a changed seed list.
     until("b and e are one cluster", || {
         let settled =
             |node: &crate::common::Node| node.not_ready().is_none() && node.members() == ["b", "e"];
@@ -117,7 +118,7 @@ fn clusters_never_mix_and_a_node_without_one_says_why() {
     assert_eq!(b.members(), ["b", "e"]);
     b.http().get(&format!("{}?r=1", item("raw", "k"))).refused(404, "not_found");
 
-    // The right seed list mends the others.
+    // With a correct seed list, c and d can join.
     for node in [c, d] {
         node.kill9();
         node.configure(&[a.address()], TABLES);
@@ -135,7 +136,7 @@ fn define(cluster: &Cluster, node: usize, name: &str, definition: &Value) -> cra
     cluster.at(node).put(&format!("/v1/tables/{name}"), definition.to_string())
 }
 
-/// Waits until every node gives this definition, as far as it goes.
+/// Waits until every node's definition of the table contains the expected fields.
 #[track_caller]
 fn wait_table(cluster: &Cluster, name: &str, wanted: &Value) {
     for node in &cluster.nodes {
@@ -161,10 +162,10 @@ fn tables_are_made_changed_and_ended_anywhere() {
     define(&cluster, 1, "wishes", &json!({"max_value_bytes": "1KiB", "reconciler": "lww"})).is(200);
     wait_table(&cluster, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"}));
     cluster.at(0).put(&path, vec![0; 1025]).refused(413, "too_large");
-    // The same again is no change.
+    // Repeating the same definition is a no-op.
     define(&cluster, 2, "wishes", &json!({"max_value_bytes": 1024, "reconciler": "lww"})).is(200);
 
-    // A table made again under its name shares nothing with the old one.
+    // A table recreated under the same name starts empty.
     let gone = cluster.at(0).delete("/v1/tables/wishes?confirm=wishes");
     gone.is(204);
     for node in &cluster.nodes {
@@ -192,7 +193,7 @@ fn what_was_said_last_about_a_table_holds() {
     wait_table(&cluster, "limited", &json!({"max_value_bytes": 100}));
     define(&cluster, 1, "limited", &json!({"max_value_bytes": 200})).is(200);
     define(&cluster, 1, "made", &json!({})).is(201);
-    // The file says 100, as it did last time: what was said over HTTP is newer.
+    // An unchanged config file must not undo a later API change on restart.
     wait_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
     for node in &cluster.nodes {
         node.kill9();
@@ -204,13 +205,13 @@ fn what_was_said_last_about_a_table_holds() {
     wait_table(&cluster, "limited", &json!({"max_value_bytes": 200}));
     wait_table(&cluster, "made", &json!({}));
 
-    // Now one file says something new.
+    // Editing one node's config file overrides the API change.
     let changed = TABLES.replace("= 100", "= 300");
     cluster.nodes[2].stop();
     cluster.nodes[2].configure(&cluster.seeds(), &changed);
     cluster.nodes[2].start();
     wait_table(&cluster, "limited", &json!({"max_value_bytes": 300}));
-    // The other files say nothing new.
+    // Restarting the nodes whose files are unchanged does not revert the edit.
     for index in [0, 1] {
         cluster.nodes[index].stop();
         cluster.restart(index);
@@ -229,7 +230,7 @@ fn an_edited_config_file_changes_what_was_edited_and_nothing_else() {
     cluster.at(0).send(request).is(200);
     wait_table(&cluster, "raw", &changed);
     cluster.at(0).put(&item("raw", "k"), "v").is(204);
-    // Each node tells what changed, and the one that was asked tells by whom.
+    // Every node logs the change, and the node that received it also logs the client's address.
     until("the change is in the logs", || {
         let change = "table raw: max_siblings: 100 → 50";
         let asked = cluster.nodes[0].said();
@@ -255,14 +256,14 @@ fn an_edited_config_file_changes_what_was_edited_and_nothing_else() {
     let said = cluster.nodes[1].said();
     assert!(said.contains(told), "{said}");
 
-    // An edit that would make items unreadable is told and not made.
+    // An edit that would make items unreadable is logged but not applied.
     edit(2, "[tables.raw]", "[tables.raw]\nreconciler = \"or-cart\"");
     until("the node says why", || cluster.nodes[2].said().contains("--confirm raw"));
     wait_table(&cluster, "raw", &expected);
     assert_eq!(cluster.at(2).get(&item("raw", "k")).is(200).text(), "v");
 }
 
-/// Runs a command against these endpoints.
+/// Runs a `kinfold cluster` subcommand against the given endpoint.
 fn kinfold(endpoint: &str, arguments: &[&str]) -> Output {
     Command::new(KINFOLD)
         .env_clear()
@@ -273,7 +274,7 @@ fn kinfold(endpoint: &str, arguments: &[&str]) -> Output {
         .expect("it runs")
 }
 
-/// What a command printed; it must have ended so.
+/// Asserts a command's exit code and returns its stdout followed by its stderr.
 #[track_caller]
 fn printed(output: &Output, code: i32) -> String {
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
@@ -282,7 +283,7 @@ fn printed(output: &Output, code: i32) -> String {
     text + &errors
 }
 
-/// Waits until these, and nobody else, are members and nothing is on its way.
+/// Waits until exactly these nodes are members, all are ready, and rebalancing has finished.
 #[track_caller]
 fn wait_members(cluster: &Cluster, names: &[&str]) {
     for name in names {
@@ -312,7 +313,7 @@ fn wait_not_ready(node: &crate::common::Node, wanted: &str) {
     node.http().put(&item("raw", "k"), "v").refused(503, "not_ready");
 }
 
-/// A node that was removed: refused with its disk, taken without.
+/// Asserts that a removed node cannot rejoin with its old data, but can after being wiped.
 fn comes_back_only_empty(cluster: &Cluster, index: usize, others: &[&str]) {
     let node = &cluster.nodes[index];
     for _ in 0..2 {
@@ -335,7 +336,7 @@ fn a_node_leaves_is_gone_and_comes_back_empty() {
         cluster.at(key % 4).put(&path, format!("v{key}")).is(204);
     }
     let d = &cluster.nodes[3];
-    // As behind a load balancer.
+    // Drain the node first, as an operator with a load balancer would.
     printed(&kinfold(&d.endpoint(), &["drain"]), 0);
     let said = printed(&kinfold(&d.endpoint(), &["leave"]), 0);
     assert!(said.contains("d is leaving"), "{said}");
@@ -349,7 +350,7 @@ fn a_node_leaves_is_gone_and_comes_back_empty() {
     }
     assert_eq!(d.stop().code(), Some(0));
     comes_back_only_empty(&cluster, 3, &["a", "b", "c"]);
-    // Over HTTP it is the same; and asked twice, once.
+    // Decommissioning also works through the HTTP API.
     let reply = d.http().post("/v1/cluster/leave", "").is(202).document();
     assert_eq!(reply, json!({"node": "d", "status": "leaving"}));
     wait_members(&cluster, &["a", "b", "c"]);
@@ -371,7 +372,7 @@ fn a_dead_node_is_removed_and_its_disk_stays_away() {
     let said = printed(&kinfold(&a.endpoint(), &["remove", "b", "--json"]), 0);
     let said: Value = serde_json::from_str(&said).expect("one document");
     assert_eq!(said, json!({"node": "b", "status": "removed"}));
-    // It was durable before it was said.
+    // The removal must be durable once it is acknowledged.
     a.kill9();
     a.start();
     wait_members(&cluster, &["a", "c", "d"]);
@@ -411,8 +412,8 @@ fn no_request_fails_while_nodes_come_and_go() {
                     while !stop.load(Ordering::Relaxed) {
                         let path = item("raw", format!("c{index}-{written}"));
                         http.put(&path, format!("{written}")).is(204);
-                        // A stand-in may have taken the write of a slow owner, so a quorum
-                        // may not know it yet; all of them together do.
+                        // A fallback may have accepted the write for a slow primary, so a quorum
+                        // read can miss it. A read with `r=all` cannot.
                         let mut read = http.get(&path);
                         if read.status == 404 {
                             read = http.get(&format!("{path}?r=all"));
@@ -442,7 +443,7 @@ fn no_request_fails_while_nodes_come_and_go() {
     });
 }
 
-/// The file that a node was made with says what there was once.
+/// A node's config file can be older than the cluster's current table definitions.
 #[test]
 fn a_wiped_node_brings_back_no_setting_that_was_changed_since() {
     let old = "[tables.raw]\nexpire_after = \"90d\"\n[tables.gone]\nexpire_after = \"90d\"\n";
@@ -465,7 +466,8 @@ fn a_wiped_node_brings_back_no_setting_that_was_changed_since() {
     let new = format!("{old}[tables.late]\nexpire_after = \"1d\"\n");
     wiped.configure(&cluster.seeds(), &new);
     cluster.restart(2);
-    // What nobody has decided yet is taken from the file, and with it everything else would be.
+    // The new table shows that the file has been processed, so any stale setting would have been
+    // applied by now.
     until("the file was read", || ends(0, "late") == Some(json!("1d")));
     assert_eq!(ends(0, "raw"), Some(Value::Null));
     table(0, "gone").refused(404, "no_such_table");

@@ -1,8 +1,8 @@
-//! The full tier's tests on real server processes, disks and networks.
+//! Full-tier integration tests on real server processes, disks and networks.
 //!
 //! `scripts/test-all` runs them; a plain `cargo test` neither builds nor runs them. They share one
-//! binary because they mostly wait for nodes, and can do so in parallel.
-//! `cargo test --test program -- faults::late` runs the tests of one file.
+//! binary because they mostly wait for nodes, and can do so in parallel. `cargo test --test program
+//! -- faults::disks` runs the tests of one file.
 
 mod common;
 

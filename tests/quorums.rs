@@ -1,5 +1,4 @@
-//! Nodes that die, pause and come back: what goes on meanwhile, what is said
-//! when it cannot, and what a node that was away finds when it returns.
+//! Tests quorums and hinted handoff while nodes are killed, paused and restarted.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -13,8 +12,7 @@ fn start(count: usize) -> Cluster {
     Cluster::start(count, Plan::with(TABLES))
 }
 
-/// Writes and reads through these nodes, over and over, until told to stop.
-/// Every request has to succeed.
+/// Alternates writes and reads between two nodes until stopped. Every request must succeed.
 fn go_on(cluster: &Cluster, nodes: [usize; 2], label: &str, done: &AtomicUsize, stop: &AtomicBool) {
     let mut round = 0;
     while !stop.load(Ordering::Relaxed) {
@@ -34,7 +32,7 @@ fn go_on(cluster: &Cluster, nodes: [usize; 2], label: &str, done: &AtomicUsize, 
 #[test]
 fn with_a_node_dead_everything_goes_on_without_an_error() {
     let cluster = start(3);
-    // The founder, too, and a second time, now with a past.
+    // Kill each node in turn, including the one that bootstrapped the cluster.
     for (turn, dead) in [2, 0, 1].into_iter().enumerate() {
         let alive = [(dead + 1) % 3, (dead + 2) % 3];
         let label = format!("turn{turn}");
@@ -49,7 +47,7 @@ fn with_a_node_dead_everything_goes_on_without_an_error() {
                 let (cluster, done, stop) = (&cluster, &done, &stop);
                 let label = format!("{label}-{writer}");
                 scope.spawn(move || {
-                    // Whoever fails must not let the others go on for ever.
+                    // If one writer panics, stop the others.
                     let _stop = StopWhenDropped(stop);
                     go_on(cluster, alive, &label, done, stop);
                 });
@@ -63,7 +61,7 @@ fn with_a_node_dead_everything_goes_on_without_an_error() {
             more(10);
             cluster.nodes[dead].kill9();
             let before = done.load(Ordering::Relaxed);
-            // The first request after the kill, and those after it.
+            // Even the first request after the kill must succeed.
             cluster.at(alive[0]).put_with(&kept, "new", &kept_token).is(204);
             assert_eq!(cluster.at(alive[1]).get(&kept).is(200).text(), "new");
             let request = Request::delete(&gone).context(&gone_token).unwrap();
@@ -79,7 +77,7 @@ fn with_a_node_dead_everything_goes_on_without_an_error() {
         assert!(held > 0, "what the dead node misses is held for it");
         cluster.restart(dead);
         cluster.wait_no_hints();
-        // Alone, it can only say what it has.
+        // Kill the other nodes, so that reads show only the restarted node's own data.
         for node in alive {
             cluster.nodes[node].kill9();
         }
@@ -140,8 +138,8 @@ fn with_two_nodes_dead_one_replica_is_what_can_be_had() {
         assert!(!detail.contains("stored"), "a read stores nothing: {detail}");
         last.get(&format!("{two}?quorum=strict")).refused(503, "quorum_unmet");
     }
-    // A delete that cannot know what it deletes says so, and one that can is
-    // taken where w lets it.
+    // A delete without a context needs a read quorum first, so it only succeeds with `r=1` and
+    // `w=1`.
     last.delete(&old).refused(503, "quorum_unmet");
     last.delete(&format!("{old}?r=1&w=1")).is(204);
 
@@ -155,14 +153,14 @@ fn with_two_nodes_dead_one_replica_is_what_can_be_had() {
         let http = cluster.at(node);
         for round in 0..20 {
             assert_eq!(http.get(&item("raw", format!("one-{round}"))).is(200).text(), "one");
-            // It was stored indeed: four writers, none of whom saw another.
+            // The four writes that returned 504 were stored anyway, as siblings.
             assert_eq!(http.siblings(&item("raw", format!("two-{round}"))).len(), 4);
         }
         http.get(&old).refused(404, "not_found");
     }
 }
 
-/// An item whose first primary is a given node, found by trying.
+/// Finds an item whose first primary is the given node. Returns its path and preference list.
 fn item_of(cluster: &Cluster, first: usize, label: &str) -> (String, Vec<usize>) {
     for number in 0.. {
         let key = format!("{label}-{number}");
@@ -181,11 +179,11 @@ fn a_fallback_stands_in_for_a_dead_primary_and_hands_over() {
     let (dead, fallback, outsider) = (preference[0], preference[3], preference[4]);
     let seen = cluster.at(outsider).put(&format!("{path}?w=all"), "before").is(204).token();
     cluster.nodes[dead].kill9();
-    // All three replicas, at once.
+    // `w=all` succeeds immediately, because a fallback replaces the dead primary.
     let request = Request::put(format!("{path}?w=all"), "soon").context(&seen).unwrap();
     let seen = cluster.at(preference[1]).send(request).is(204).token();
-    // And from a node that holds none itself, once it knows whom not to forward
-    // to: a forward that may have arrived is not repeated.
+    // Also write through a non-replica. Wait until it has detected the failure, because a forwarded
+    // write that may have arrived is not retried.
     cluster.wait_seen(outsider, dead, false);
     let request = Request::put(format!("{path}?w=all"), "meanwhile").context(&seen).unwrap();
     cluster.at(outsider).send(request).is(204);
@@ -199,7 +197,7 @@ fn a_fallback_stands_in_for_a_dead_primary_and_hands_over() {
     let of_dead = &cluster.nodes[dead].name;
     until("the fallback holds a hint", || cluster.nodes[fallback].hints().contains_key(of_dead));
 
-    // Many items, of which the dead node is primary, stand-by or nothing at all.
+    // Write items for which the dead node is a primary, a fallback or neither.
     let many: Vec<String> = (0..60).map(|number| item("raw", format!("many-{number}"))).collect();
     for (number, path) in many.iter().enumerate() {
         let node = preference[1 + number % 4];
@@ -209,7 +207,7 @@ fn a_fallback_stands_in_for_a_dead_primary_and_hands_over() {
     cluster.nodes[dead].start();
     cluster.nodes[dead].wait_ready();
     cluster.wait_no_hints();
-    // What a primary has to have it has, of its own.
+    // After hinted handoff, the restarted node alone has every item for which it is a primary.
     for node in 0..5 {
         if node != dead {
             cluster.nodes[node].kill9();
@@ -236,14 +234,14 @@ fn a_paused_node_is_waited_for_only_by_those_who_ask_for_it() {
     let (path, preference) = item_of(&cluster, 3, "paused");
     let (paused, other) = (preference[0], preference[1]);
     let token = cluster.at(other).put(&format!("{path}?w=all"), "before").is(204).token();
-    // Its connections stay open and nobody refuses anything: only time tells.
+    // A paused node keeps its connections open, so only a timeout reveals the failure.
     cluster.nodes[paused].pause();
     let detail = cluster
         .at(other)
         .put(&format!("{path}?w=all&quorum=strict&timeout_ms=2500"), "strict")
         .refused(504, "quorum_unmet");
     assert!(detail.contains("2 of the 3"), "{detail}");
-    // A fallback is tried beside it.
+    // With a sloppy quorum, the write is hedged to a fallback.
     let request = Request::put(format!("{path}?w=all"), "after").context(&token).unwrap();
     cluster.at(other).send(request).is(204);
     let read = cluster.at(other).get(&format!("{path}?r=all&siblings=true")).is(200);

@@ -1,6 +1,6 @@
-//! Modules: uploaded to one node and folding on all, harmless when they misbehave; and
-//! what the built-in ones make of writes at several nodes. What each of those folds to which
-//! value is tested beside it.
+//! Tests modules in a real cluster: distribution of uploads, isolation of failing modules, and
+//! built-in reconcilers under concurrent writes. Each module's merge rules are tested in its own
+//! crate.
 
 use std::fs;
 use std::path::Path;
@@ -29,7 +29,8 @@ reconciler = "or-cart"
 reconciler = "pn-counter"
 "#;
 
-/// Three nodes for all tests of this file; each uses names and keys of its own.
+/// Returns the three-node cluster shared by this file's tests, each of which uses its own names and
+/// keys.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::with(SETTINGS)))
@@ -40,13 +41,13 @@ fn wasm(name: &str) -> Vec<u8> {
     fs::read(folder.join(name)).expect("a prebuilt module")
 }
 
-/// Uploads the module that misbehaves on request, under this name.
+/// Uploads the `misbehave` test module under `name`. An item's value selects how that module fails.
 fn upload_misbehave(cluster: &Cluster, node: usize, name: &str) -> Value {
     let path = format!("/v1/reconcilers/{name}?accept=unlawful&timeout_ms=60000");
     cluster.at(node).put(&path, wasm("test/misbehave.wasm")).is(201).document()
 }
 
-/// Makes a table with this reconciler, and waits until every node folds with it.
+/// Creates a table with this reconciler, and waits until every node merges with it.
 fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
     let definition = json!({"reconciler": reconciler}).to_string();
     cluster.at(node).put(&format!("/v1/tables/{name}"), definition).is(201);
@@ -59,8 +60,7 @@ fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
             let reply = node.http().get(&probe);
             match reply.status.as_u16() {
                 200 => Ok(()),
-                // Until the module is here, fetched by its digest and compiled,
-                // clients get the siblings.
+                // A node returns siblings until it has fetched and compiled the module.
                 300 => Err(reply.header("kinfold-reconcile-error").expect("a reason").to_owned()),
                 404 => Err(reply.refused(404, "no_such_table")),
                 _ => Err(reply.text()),
@@ -69,7 +69,7 @@ fn make_table(cluster: &Cluster, node: usize, name: &str, reconciler: &str) {
     }
 }
 
-/// Waits until a node has the bytes of a module; returns them.
+/// Waits until a node has a module, and returns the module's bytes.
 fn wait_module(http: &crate::common::Http, name: &str) -> Vec<u8> {
     eventually(&format!("{name} has arrived"), || {
         let request =
@@ -128,7 +128,7 @@ fn an_unlawful_module_is_refused_with_a_counterexample() {
     assert_eq!(told["laws"]["verdict"], "unlawful");
     let again = cluster.at(0).put(path, bytes.clone()).is(200).document();
     assert_eq!(again["digest"], told["digest"]);
-    // It is marked wherever it is shown, and on every node.
+    // Every node reports the module as unlawful.
     for node in &cluster.nodes {
         assert_eq!(wait_module(node.http(), "lawless"), bytes);
         let shown = node.http().get("/v1/reconcilers/lawless").is(200).document();
@@ -174,7 +174,7 @@ fn a_module_that_fails_costs_its_own_request_and_nothing_else() {
     let cluster = cluster();
     upload_misbehave(&cluster, 0, "misbehave");
     make_table(&cluster, 0, "wild", "misbehave");
-    // Twice the same request: whichever sibling comes first asks for it.
+    // Write the same command twice, because the module obeys whichever sibling comes first.
     let conflict = |request: &'static str| {
         let path = item("wild", request);
         cluster.at(0).put(&path, request).is(204);
@@ -187,12 +187,12 @@ fn a_module_that_fails_costs_its_own_request_and_nothing_else() {
     for _ in 0..3 {
         assert_eq!(cluster.at(2).get(&remember).is(200).text(), "0", "every fold is the first");
     }
-    // A lone value needs no module.
+    // An item without siblings is returned without calling the module.
     let lone = item("wild", "lone");
     cluster.at(0).put(&lone, "trap").is(204);
     assert_eq!(cluster.at(1).get(&lone).is(200).text(), "trap");
 
-    // What a fold that fails tells is tested in `explain.rs`.
+    // The error details of a failed merge are covered by the `explain` tests.
     let trapped = cluster.at(2).get(&conflict("trap")).is(300).token();
     let path = item("wild", "trap");
     cluster.at(2).put_with(&path, "settled", &trapped).is(204);
@@ -218,9 +218,9 @@ fn lww_keeps_the_newest() {
     for node in &cluster.nodes {
         assert_eq!(node.http().get(&format!("{path}?r=all")).is(200).text(), last);
     }
-    // Eager: blind writers do not pile up siblings.
+    // `lww` merges eagerly, so blind writes do not accumulate siblings.
     assert!(cluster.at(0).siblings(&path).len() <= 3);
-    // A delete is a version like any other.
+    // Under last-write-wins, a delete competes by timestamp like any other write.
     cluster.at(1).delete(&path).is(204);
     cluster.at(2).get(&path).refused(404, "not_found");
     cluster.at(0).put(&path, "again").is(204);

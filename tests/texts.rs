@@ -1,5 +1,6 @@
-//! The data types `text` and `list` over HTTP, and a module whose folds are equal in meaning only. What
-//! comes of which edits is tested in `reconcilers/sequence`; here it is what contexts make of them.
+//! Tests how the `text` and `list` data types use causal contexts over HTTP, and a module whose
+//! merge results are equivalent but not byte-identical. The edit semantics are tested in
+//! `reconcilers/sequence`.
 
 use std::fs;
 use std::path::Path;
@@ -37,7 +38,7 @@ fn operation(path: &str, operation: Value, context: &str) -> Request {
     with(request, "kinfold-context", context)
 }
 
-/// What the nodes have together, with its context.
+/// Reads an item's merged value and context from all replicas.
 fn read(cluster: &Cluster, path: &str) -> Reply {
     cluster.at(0).get(&format!("{path}?r=all")).is(200)
 }
@@ -50,7 +51,7 @@ fn two_people_save_again_and_again_and_keep_each_others_changes() {
     assert_eq!(start.header("content-type"), Some("text/plain; charset=utf-8"));
     let (mut top, mut bottom) = (String::new(), String::new());
     let mut contexts = [start.token(), start.token()];
-    // More saves between those of the other one than the token of a plain write names.
+    // Interleave more saves than the context token of an ordinary write can list.
     for number in 0..70 {
         top += &format!("a{number}\n");
         bottom += &format!("b{number}\n");
@@ -87,7 +88,7 @@ fn positions_are_those_of_the_version_that_the_context_names() {
     assert!(refusal.contains("there are 6 code points"), "{refusal}");
     let refusal = cluster.at(0).put(&path, &b"caf\xe9"[..]).refused(400, "bad_operation");
     assert!(refusal.contains("save it as UTF-8"), "{refusal}");
-    // It has seen nothing, so it takes nothing away.
+    // A write without a context inserts its text and deletes nothing.
     cluster.at(0).put(&path, "1. ").is(204);
     assert_eq!(read(&cluster, &path).text(), "1. Look: añ old fox");
 }
@@ -152,7 +153,7 @@ fn a_strict_text_takes_operations_only() {
     cluster.at(0).put(&path, "abcd").refused(405, "operations_only");
 }
 
-/// Nodes that cannot hear each other fold the same words in other orders.
+/// Two nodes merge the same words in different orders while they cannot communicate.
 #[test]
 fn replicas_whose_folds_differ_in_bytes_come_to_rest() {
     let cluster = Cluster::start(3, Plan::with(""));
@@ -180,7 +181,8 @@ fn replicas_whose_folds_differ_in_bytes_come_to_rest() {
         assert_eq!(cluster.at(node).get(&path).is(200).text(), words.join(" "));
     }
     [0, 2].into_iter().for_each(|node| cluster.nodes[node].start());
-    // Each reads its own row only: no read repairs another.
+    // With `r = 1`, each node reads only its own replica, so convergence does not depend on read
+    // repair.
     let shown = eventually("all have the same versions", || {
         let get = |node| {
             cluster.at(node).try_send(Request::get(&path)).ok().filter(|it| it.status == 200)

@@ -1,35 +1,36 @@
-//! The kinds of work that nodes do beside clients, and how each is brought about and counted.
+//! The kinds of background work that the benchmark measures, with the config and progress metric
+//! for each.
 
 use clap::ValueEnum;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Work {
-    /// Trees derived from rows, as they are every ten exchange intervals
+    /// Merkle tree rebuilding, which runs every ten anti-entropy intervals
     Trees,
-    /// Hints delivered to a node that was away
+    /// Hinted handoff to a node that was down
     Hints,
-    /// What a node does that comes back and has missed nothing: it derives its trees
+    /// Merkle tree building on a restarted node that missed no writes
     Return,
-    /// A node whose disk was lost, filled
+    /// Rebuilding a node that lost its disk
     Filling,
-    /// Deletions, reaped
+    /// Tombstone garbage collection
     Reaping,
-    /// Items that have expired, removed
+    /// Removal of expired items
     Expiring,
-    /// A fourth node, given its share
+    /// Rebalancing after a fourth node joins
     Join,
-    /// A whole backup after the other, by another process on this machine
+    /// Continuous full backups by another local process
     Backup,
-    /// A table restored again and again, likewise
+    /// Continuous table restores by another local process
     Restore,
-    /// Another client, who asks one node for ten times as much as its table may take
+    /// A client that sends ten times its table's rate limit to one node
     Greedy,
-    /// The same, at all nodes
+    /// A client that sends ten times its table's rate limit across all nodes
     GreedyEverywhere,
 }
 
 impl Work {
-    /// What is counted of it, at `/metrics` of all nodes together.
+    /// Returns the metric that counts this work's progress when summed over all nodes.
     pub fn metric(self) -> &'static str {
         match self {
             Work::Trees | Work::Return => "kinfold_partitions_derived_total",
@@ -45,8 +46,8 @@ impl Work {
         }
     }
 
-    /// How many times `--seconds` it is measured for. Deletions are looked at three times,
-    /// ten seconds apart, and then go within a moment: all of that belongs to the work.
+    /// Returns the factor applied to `--seconds`. Tombstone GC checks each tombstone three times,
+    /// ten seconds apart, before purging it, and the measurement must cover all of that.
     pub fn stretch(self) -> u64 {
         match self {
             Work::Reaping => 8,
@@ -54,8 +55,8 @@ impl Work {
         }
     }
 
-    /// How many items there are. To be looked at every ten seconds they must be few
-    /// enough to be gone through in less.
+    /// Returns the number of items to load. For tombstone GC it is capped, so that a full scan
+    /// takes less than the ten-second interval.
     pub fn keys(self, asked: u64) -> u64 {
         match self {
             Work::Reaping => asked.min(50_000),
@@ -63,7 +64,7 @@ impl Work {
         }
     }
 
-    /// Whether it is a client's who asks for more than its share.
+    /// Returns true if the work is caused by a client exceeding its rate limit.
     pub fn is_greedy(self) -> bool {
         matches!(self, Work::Greedy | Work::GreedyEverywhere)
     }
@@ -81,8 +82,8 @@ impl Work {
         }
     }
 
-    /// How the nodes are set, so that this work can be seen within a minute and other
-    /// work does not come between.
+    /// Returns cluster settings that make this work occur within a minute and keep other work from
+    /// interfering.
     pub fn config(self) -> &'static str {
         match self {
             Work::Trees => "exchange_interval = \"6s\"\n",

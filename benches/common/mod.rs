@@ -1,11 +1,10 @@
-//! Three `kinfold serve` processes to put load on, and connections to them.
+//! A cluster of three `kinfold serve` processes for benchmarks, and HTTP connections to it.
 //!
-//! Promises: the processes are stopped when [`Servers`] goes; they listen on
-//! ports that were free a moment ago, with tables `raw` and `events` (no reconciler) and
-//! `counters` (`pn-counter`), and have found each other when [`Servers::start`]
-//! returns. Each can be stopped, and started again on its data.
+//! The nodes listen on free local ports and have the tables `raw` and `events` (no reconciler) and
+//! `counters` (`pn-counter`). The cluster is healthy when [`Servers::start`] returns, and is killed
+//! when [`Servers`] is dropped. A node can be killed and restarted on its data.
 
-// Each bench compiles this file and uses a part of it.
+// Each benchmark includes this module but uses only part of it.
 #![allow(dead_code)]
 
 use std::net::TcpListener;
@@ -24,15 +23,14 @@ use kinfold_client::Client;
 use serde_json::Value;
 use tokio::net::TcpStream;
 
-/// The names of the nodes.
+/// Node names, by node index.
 pub const NAMES: [&str; 3] = ["a", "b", "c"];
-/// How long three nodes may take to start and to find each other.
+/// Maximum time for the nodes to start and form a cluster.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Linux counts processor time for `/proc` in hundredths of a second on every
-/// machine that kinfold runs on (USER_HZ).
+/// `USER_HZ`, the unit of CPU times in `/proc`. It is 100 on every supported platform.
 const TICKS_PER_SECOND: f64 = 100.0;
 
-/// The tables, in the config file that all nodes share.
+/// The table definitions in the config file that all nodes share.
 pub const TABLES: &str = "\
 [tables.raw]
 [tables.events]
@@ -41,29 +39,29 @@ sort_keys = true
 reconciler = \"pn-counter\"
 ";
 
-/// Three processes, stopped when this goes.
+/// The server processes of a benchmark cluster, which are killed on drop.
 pub struct Servers {
     pub children: Vec<Child>,
     pub addresses: Vec<String>,
-    /// Where each node's data is, in a folder of its name, with config and logs.
+    /// Directory that holds the config, the logs and one data directory per node.
     data: PathBuf,
-    /// The command that runs a node, up to the arguments that are its own.
+    /// The command line shared by all nodes, without per-node arguments.
     command: Vec<String>,
 }
 
 impl Drop for Servers {
     fn drop(&mut self) {
         for child in &mut self.children {
-            // One that has ended already needs no end.
+            // Ignore errors: the process may already have exited.
             let _ = child.kill().and_then(|()| child.wait().map(drop));
         }
     }
 }
 
 impl Servers {
-    /// Starts three nodes on ports that were free a moment ago, with the config file
-    /// `kinfold.toml` in `data`, which is made of [`TABLES`] if it is not there. `under`
-    /// is a command that runs them, like `taskset -c 0`; nothing runs them directly.
+    /// Starts three nodes on free ports, using `kinfold.toml` in `base_dir` (created from
+    /// [`TABLE_CONFIG`] if missing). `wrapper` is an optional command prefix, such as `taskset -c
+    /// 0`.
     pub async fn start(
         data: &Path,
         server: &Path,
@@ -99,7 +97,7 @@ impl Servers {
         Ok(servers)
     }
 
-    /// Starts a node of this name, which may be a fourth.
+    /// Starts a node with the given name and address. Also used to add a fourth node.
     pub fn spawn(&self, name: &str, address: &str) -> anyhow::Result<Child> {
         let (program, flags) = self.command.split_first().context("a command")?;
         Command::new(program)
@@ -113,12 +111,12 @@ impl Servers {
             .context("the server does not start")
     }
 
-    /// The folder of a node's data.
+    /// Returns a node's data directory.
     pub fn data_of(&self, name: &str) -> PathBuf {
         self.data.join(name)
     }
 
-    /// Kills a node.
+    /// Kills a node and waits for it to exit.
     pub fn kill(&mut self, index: usize) -> anyhow::Result<()> {
         let child = &mut self.children[index];
         child.kill()?;
@@ -126,13 +124,13 @@ impl Servers {
         Ok(())
     }
 
-    /// Starts a node again that was killed.
+    /// Restarts a killed node on its existing data.
     pub fn revive(&mut self, index: usize) -> anyhow::Result<()> {
         self.children[index] = self.spawn(NAMES[index], &self.addresses[index])?;
         Ok(())
     }
 
-    /// Ends when all three are ready and see each other.
+    /// Waits until all nodes are ready and see each other as up.
     pub async fn ready(&self) {
         for address in &self.addresses {
             while !is_ready(address).await.unwrap_or(false) {
@@ -141,8 +139,7 @@ impl Servers {
         }
     }
 
-    /// How much memory the three processes hold, and how much they held at most,
-    /// each, in bytes.
+    /// Returns the current and the peak resident memory of each process, in bytes.
     pub fn memory_bytes(&self) -> anyhow::Result<(Vec<u64>, Vec<u64>)> {
         let mut now = Vec::new();
         let mut most = Vec::new();
@@ -162,12 +159,12 @@ impl Servers {
         Ok((now, most))
     }
 
-    /// User and system time of the three processes so far, in seconds.
+    /// Returns the total user and system CPU time of all server processes, in seconds.
     pub fn cpu_seconds(&self) -> anyhow::Result<f64> {
         let mut ticks = 0.0;
         for child in &self.children {
             let stat = std::fs::read_to_string(format!("/proc/{}/stat", child.id()))?;
-            // The second field is a name in parentheses, which may hold anything.
+            // Skip past the parenthesized process name, which may contain any character.
             let (_, fields) = stat.rsplit_once(") ").context("an odd line in /proc")?;
             let fields: Vec<&str> = fields.split(' ').collect();
             ticks += fields[11].parse::<f64>()? + fields[12].parse::<f64>()?;
@@ -192,7 +189,7 @@ async fn is_ready(address: &str) -> anyhow::Result<bool> {
     Ok(members.iter().filter(up).count() >= NAMES.len() && view["under_replicated"] == 0)
 }
 
-/// One connection that is kept.
+/// A keep-alive HTTP/1.1 connection to a node.
 pub struct Connection {
     sender: SendRequest<Full<Bytes>>,
     host: String,
@@ -207,7 +204,7 @@ impl Connection {
         Ok(Connection { sender, host: address.to_owned() })
     }
 
-    /// One exchange that has to succeed; the answer's body is read to its end.
+    /// Sends a request and reads the full response. Fails unless the status is 2xx.
     pub async fn ask(&mut self, method: Method, path: &str, body: Bytes) -> anyhow::Result<()> {
         let mut request = Request::builder().method(method).uri(path).header(HOST, &self.host);
         if !body.is_empty() {

@@ -1,4 +1,5 @@
-//! Scenes of causality: joining sibling sets, hashing them, tokens.
+//! Microbenchmarks for causality tracking: merging and hashing sibling sets, and encoding context
+//! tokens.
 
 use kinfold::api::token;
 use kinfold::protocol::context::Context;
@@ -6,18 +7,18 @@ use kinfold::protocol::siblings::SiblingSet;
 
 use super::{SMALL_BYTES, Scene, blind, dot, key, version};
 
-/// How many siblings the sets have that are joined.
+/// Sizes of the sibling sets to merge.
 const SIBLINGS: [u64; 3] = [1, 4, 16];
 
-/// All of them.
+/// Returns all causality scenarios.
 pub fn scenes() -> Vec<Scene> {
     let mut scenes = Vec::new();
     for siblings in SIBLINGS {
         let mine = blind(0..siblings, SMALL_BYTES);
-        // Somebody who saw all of mine wrote since.
+        // A remote state with one write that supersedes all local siblings.
         let mut newer = mine.clone();
         newer.put(mine.context(), dot(7, 1), version(SMALL_BYTES));
-        // As many others were written elsewhere, by writers who saw nothing.
+        // A remote state with the same number of siblings, all concurrent with the local ones.
         let concurrent = blind(siblings..2 * siblings, SMALL_BYTES);
         for (what, theirs) in
             [("equal", mine.clone()), ("newer", newer), ("concurrent", concurrent)]

@@ -1,4 +1,4 @@
-//! Scenes of the peer wire: each message of a put and of a get, to bytes and back.
+//! Microbenchmarks for encoding and decoding the peer messages of a put and a get.
 
 use bytes::{Bytes, BytesMut};
 use kinfold::format::NEWEST;
@@ -10,7 +10,7 @@ use kinfold::protocol::siblings::SiblingSet;
 
 use super::{LARGE_BYTES, SMALL_BYTES, Scene, dot, key, usual, version};
 
-/// The messages of a put and of a get, by what they are called here.
+/// Returns the peer messages of a put and a get, each with a label.
 pub fn messages() -> Vec<(&'static str, Message)> {
     let id = MessageId(0x1234_5678_9abc_def0);
     let partition = Partition(171);
@@ -44,7 +44,7 @@ pub fn messages() -> Vec<(&'static str, Message)> {
     ]
 }
 
-/// All of them.
+/// Returns an encode and a decode scenario for each message.
 pub fn scenes() -> Vec<Scene> {
     let mut scenes = Vec::new();
     for (what, message) in messages() {
@@ -53,7 +53,7 @@ pub fn scenes() -> Vec<Scene> {
         let frame: Bytes = frame.freeze();
         let batch = if frame.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
         let mut buffer = BytesMut::with_capacity(frame.len());
-        // A connection's buffer is used again and again.
+        // Reuse the buffer, as a connection does.
         let work = move |()| {
             buffer.clear();
             encode(&message, NEWEST, &mut buffer).expect("it is small");
@@ -70,7 +70,7 @@ pub fn scenes() -> Vec<Scene> {
             let message = decoder.next_message().expect("our own frame");
             (message.expect("whole"), decoder)
         };
-        // Each decoder has the room that a connection has.
+        // Limit the batch size, because each decoder allocates a full connection buffer.
         let name = format!("frame/decode {what}");
         scenes.push(Scene::new(name, make, work).in_batches_of(batch.min(256)));
     }

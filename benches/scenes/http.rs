@@ -1,10 +1,8 @@
-//! Scenes of the API: a get and a put of one item, from the bytes that a client
-//! sends to the bytes of the answer, and the same exchange with nothing but hyper.
+//! Microbenchmarks for the HTTP API: a get and a put, from request bytes to response bytes.
 //!
-//! Promises: `api/…` drives the very connection that the server serves
-//! ([`connections::attend`]), the very [`Api`], and a node alone whose store is in
-//! memory. `http/…` answers the same requests with the same headers and bytes, ready
-//! made: what hyper itself takes, and so the floor. Sockets are buffers in memory.
+//! `api/…` runs the production connection handler ([`connections::serve_connection`]) and [`Api`]
+//! against a single node with an in-memory store. `http/…` serves canned copies of the same
+//! responses with hyper alone, as a lower bound. Sockets are in-memory buffers.
 
 use std::cell::RefCell;
 use std::convert::Infallible;
@@ -47,19 +45,17 @@ use tokio::sync::watch;
 
 use super::{SMALL_BYTES, Scene, world};
 
-/// How many partitions the ring has.
 const PARTITIONS: u32 = 256;
-/// The most turns that an exchange may take: the connection reads the request, the
-/// node asks its store, and the connection writes the answer.
+/// Maximum number of times that the connection is polled to read a request, query the store and
+/// write the response.
 const MAX_TURNS: usize = 16;
-/// How many items are written in turn. Each write follows the one before.
+/// Number of items written in rotation. Each write supersedes the item's previous value.
 const ITEMS: usize = 64;
-/// How far the node's clock moves at a time until the node is ready, and in how many
-/// such steps it must be.
+/// Amount by which the manual clock advances per step while the node starts.
 const STEP_MS: u64 = 100;
 const MAX_STEPS: u32 = 1_000;
 
-/// All of them.
+/// Returns all HTTP API scenarios.
 pub fn scenes() -> Vec<Scene> {
     let name = |part: &str, what: &str| format!("{part}/{what} of {SMALL_BYTES} bytes");
     let open = || Exchange::with_node(|_| {}, Guard::default());
@@ -71,7 +67,7 @@ pub fn scenes() -> Vec<Scene> {
         scenes.push(scene(name("http", what) + ", bare", bare, request));
     }
     scenes.push(scene(name("api", "get"), exchange, get(1, "")));
-    // What it costs to ask for keys, and to refuse.
+    // Measure the cost of authenticating and of rejecting an access key.
     let key = add_keys(&mut Catalog::default()).reveal();
     for (what, shown) in [("with a key", &*key), ("refused", "none")] {
         let add = |catalog: &mut Catalog| {
@@ -87,7 +83,7 @@ pub fn scenes() -> Vec<Scene> {
     scenes
 }
 
-/// Adds as many keys as a cluster may have, and returns one of them.
+/// Adds the maximum number of access keys to the catalog and returns one of them.
 fn add_keys(catalog: &mut Catalog) -> Token {
     let by = Stamp { at_us: 1, by: "a".into() };
     let token = |number: u64| {
@@ -116,7 +112,7 @@ fn add_keys(catalog: &mut Catalog) -> Token {
     token(MAX_KEYS as u64 / 2)
 }
 
-/// A get of one of the items, as curl sends it, with these further fields.
+/// Builds a GET request as curl sends it, with extra headers.
 fn get(item: usize, fields: &str) -> Bytes {
     let table = world::TABLE;
     Bytes::from(format!(
@@ -125,7 +121,7 @@ fn get(item: usize, fields: &str) -> Bytes {
     ))
 }
 
-/// A put, in the same way.
+/// Builds a PUT request as curl sends it, with extra headers.
 fn put(item: usize, fields: &str) -> Bytes {
     let table = world::TABLE;
     let mut text = format!(
@@ -140,7 +136,7 @@ fn put(item: usize, fields: &str) -> Bytes {
 
 type Served = Pin<Box<dyn Future<Output = ()>>>;
 
-/// A transport without other nodes.
+/// A transport that drops all messages, for a node without peers.
 struct Alone;
 
 impl Transport for Alone {
@@ -149,11 +145,11 @@ impl Transport for Alone {
     fn contact(&self, _: &Address, _: Message) {}
 }
 
-/// A node alone with one table, and what else this adds to its catalog.
+/// Starts a single in-memory node with one table. `init_catalog` can add more catalog entries.
 fn node(runtime: &Runtime, add: impl FnOnce(&mut Catalog)) -> Arc<Node> {
     let _inside = runtime.enter();
     let clock = Arc::new(ManualClock::default());
-    // Time zero is before all times.
+    // Start at a realistic wall time, because zero is treated as earlier than any timestamp.
     clock.advance_ms(1_700_000_000_000);
     let address = Address::from("127.0.0.1:8101");
     let identity = Identity {
@@ -206,7 +202,7 @@ fn node(runtime: &Runtime, add: impl FnOnce(&mut Catalog)) -> Arc<Node> {
     node
 }
 
-/// A connection that hyper serves with an answer that is there.
+/// Serves a connection with plain hyper, returning a canned response to every request.
 fn bare((status, fields, body): (StatusCode, HeaderMap, Bytes), wire: Wire) -> Served {
     let service = service_fn(move |request: Request<Incoming>| {
         let (fields, body) = (fields.clone(), body.clone());
@@ -224,7 +220,7 @@ fn bare((status, fields, body): (StatusCode, HeaderMap, Bytes), wire: Wire) -> S
     Box::pin(async move { connection.await.expect("it is served") })
 }
 
-/// The same request again and again.
+/// Creates a scenario that sends the same request repeatedly.
 fn scene(name: String, exchange: Exchange, request: Bytes) -> Scene {
     let exchange = Rc::new(RefCell::new(exchange));
     let ready = exchange.clone();
@@ -235,7 +231,8 @@ fn scene(name: String, exchange: Exchange, request: Bytes) -> Scene {
     )
 }
 
-/// Puts of several items in turn. Each replaces the item's last value.
+/// Creates a scenario that overwrites several items in rotation, each with its current causal
+/// context.
 fn puts(name: String, exchange: Exchange) -> Scene {
     let exchange = Rc::new(RefCell::new(exchange));
     let (ready, mut item) = (exchange.clone(), 0);
@@ -252,11 +249,11 @@ fn puts(name: String, exchange: Exchange) -> Scene {
     Scene::new(name, make, work).in_batches_of(ITEMS)
 }
 
-/// Both ends of a connection, and the future that serves it.
+/// An in-memory HTTP connection and the server future that handles it.
 struct Exchange {
     ends: Arc<Mutex<Ends>>,
     served: Served,
-    /// Runs the node.
+    /// The Tokio runtime that drives the node.
     runtime: Runtime,
 }
 
@@ -269,7 +266,8 @@ impl Exchange {
         Exchange { ends, served, runtime }
     }
 
-    /// A connection that the server serves, in front of a node with what this adds to its catalog.
+    /// Creates a connection to the real API of a new node, whose catalog is set up by
+    /// `init_catalog`.
     fn with_node(add: impl FnOnce(&mut Catalog), guard: Guard) -> Exchange {
         Exchange::new(|runtime, wire| {
             let node = node(runtime, add);
@@ -283,7 +281,7 @@ impl Exchange {
             let api = Arc::new(api.guarded(guard));
             let pulse = Arc::new(connections::Pulse::new());
             Box::pin(async move {
-                // Nobody stops it.
+                // The shutdown signal is never sent.
                 let (_stop, stopped) = watch::channel(false);
                 connections::attend(wire, None, (None, pulse), api, stopped).await;
             })
@@ -294,7 +292,8 @@ impl Exchange {
         self.ends.lock().expect("sound")
     }
 
-    /// Sends a request. The connection and the node have turns until the answer is there.
+    /// Sends a request and polls the connection and the node until the response is written. Returns
+    /// its bytes.
     fn answer(&mut self, request: &Bytes) -> Vec<u8> {
         self.ends().given = request.clone();
         for _ in 0..MAX_TURNS {
@@ -312,7 +311,8 @@ impl Exchange {
         panic!("no answer after {MAX_TURNS} turns");
     }
 
-    /// The answer's parts, but for what hyper writes.
+    /// Sends a request and returns the status, headers and body, without the headers that hyper
+    /// adds.
     fn ask(&mut self, request: &Bytes) -> (StatusCode, HeaderMap, Bytes) {
         let answer = self.answer(request);
         let text = String::from_utf8(answer).expect("text");
@@ -332,21 +332,21 @@ impl Exchange {
         (status.expect("a status"), fields.collect(), body)
     }
 
-    /// Nothing is on its way.
+    /// Asserts that no request or response bytes are buffered.
     fn rest(&self) {
         let ends = self.ends();
         assert!(ends.given.is_empty() && ends.taken.is_empty());
     }
 }
 
-/// What lies between the client and the server.
+/// The bytes in transit on an in-memory connection, in each direction.
 #[derive(Default)]
 struct Ends {
     given: Bytes,
     taken: Vec<u8>,
 }
 
-/// The server's end.
+/// The server side of an in-memory connection.
 struct Wire(Arc<Mutex<Ends>>);
 
 impl Dated for Wire {
@@ -414,7 +414,7 @@ impl AsyncWrite for Wire {
     }
 }
 
-/// Is ready when it is polled for the second time.
+/// A future that is pending on its first poll and ready on its second.
 #[derive(Default)]
 struct Pause(bool);
 

@@ -1,11 +1,11 @@
-//! The parts at work, each in a scene that repeats one piece of work.
+//! Microbenchmark scenarios, each of which repeats one operation of one component.
 //!
-//! Promises: a scene does the same work each time, from the same inputs; what it
-//! needs is made before it is measured and dropped afterwards. `parts` measures
-//! scenes in seconds, `instructions` in instructions. Not measured: the kernel and
-//! the scheduler; `kinfold bench` puts load on whole nodes.
+//! A scenario does identical work on identical inputs in every run. Inputs are created before the
+//! measurement and outputs are dropped after it. The `parts` benchmark measures CPU time and
+//! `instructions` counts instructions. The kernel and scheduler are not covered; use `kinfold
+//! bench` to load whole nodes.
 
-// Each bench compiles this folder and uses a part of it.
+// Each benchmark includes this module but uses only part of it.
 #![allow(dead_code)]
 
 pub mod causality;
@@ -26,28 +26,28 @@ use kinfold::protocol::dot::{Actor, Dot, Epoch};
 use kinfold::protocol::id::{ItemKey, NodeId, TableId};
 use kinfold::protocol::siblings::{SiblingSet, Version};
 
-/// A value of the usual size.
+/// Size of a typical value.
 pub const SMALL_BYTES: usize = 900;
-/// A value that is nothing but bytes to be moved.
+/// Size of a value large enough that copying dominates the cost.
 pub const LARGE_BYTES: usize = 100_000;
 
-/// Does the work that it is given, between looking at whatever it measures with.
+/// A callback that runs the given closure and measures its cost.
 pub type Measure<'a> = &'a mut dyn FnMut(&mut dyn FnMut());
 
-/// One piece of work.
+/// A microbenchmark: one repeatable operation and its input generator.
 pub struct Scene {
-    /// `part/what`.
+    /// The scenario's name, in the form `component/operation`.
     pub name: String,
-    /// How many times it is prepared at once at most: what is made for it and
-    /// what comes of it lies in memory until it was measured.
+    /// Maximum iterations per batch. All inputs and outputs of a batch stay in memory during its
+    /// measurement.
     pub batch: usize,
-    /// By how many percent its instructions may differ from run to run.
+    /// Allowed variation of the instruction count between runs, in percent.
     pub spread_percent: f64,
     run: Box<dyn FnMut(usize, Measure)>,
 }
 
 impl Scene {
-    /// A scene that makes an input for each time and then works on it.
+    /// Creates a scenario that measures `work` on inputs from `make_input`, which is not measured.
     pub fn new<I, O>(
         name: impl Into<String>,
         mut make: impl FnMut() -> I + 'static,
@@ -66,27 +66,27 @@ impl Scene {
         Scene { name: name.into(), batch: 1024, spread_percent: 0.0, run: Box::new(run) }
     }
 
-    /// The same, in batches of so many.
+    /// Sets the maximum number of iterations per batch.
     pub fn in_batches_of(mut self, batch: usize) -> Scene {
         self.batch = batch;
         self
     }
 
-    /// The same, known to vary: threads wake in another order, system calls take
-    /// another way.
+    /// Sets the allowed variation, for scenarios that depend on thread scheduling or system calls.
     pub fn that_varies_by(mut self, spread_percent: f64) -> Scene {
         self.spread_percent = spread_percent;
         self
     }
 
-    /// Does the work so many times, at most `batch`.
+    /// Runs and measures one batch. Panics if `iterations` exceeds the batch size.
     pub fn run(&mut self, times: usize, measure: Measure) {
         assert!(times <= self.batch, "{}: {times} at once", self.name);
         (self.run)(times, measure);
     }
 }
 
-/// The scenes whose instructions are counted: every part of a put and of a get.
+/// Returns the scenarios whose instructions are counted, which cover every component of a put and a
+/// get.
 pub fn counted() -> Vec<Scene> {
     let mut scenes = http::scenes();
     scenes.extend(causality::scenes());
@@ -98,20 +98,20 @@ pub fn counted() -> Vec<Scene> {
     scenes
 }
 
-/// A usual key.
+/// Returns a typical item key.
 pub fn key(number: u64) -> ItemKey {
     let name = format!("user:{number:08}");
     ItemKey::new(TableId::of(world::TABLE, 1), name.as_bytes(), None)
 }
 
-/// The `counter`th write of the `node`th coordinator.
+/// Returns the dot of the `counter`th write by coordinator `node`.
 pub fn dot(node: u64, counter: u64) -> Dot {
     let name = format!("n{node}");
     let actor = Actor { node: NodeId::of(&name), epoch: Epoch(0x9e37_79b9_7f4a_7c15 ^ node) };
     Dot { actor, counter }
 }
 
-/// A version with a value of so many bytes.
+/// Returns a version whose value has the given size.
 pub fn version(size_bytes: usize) -> Version {
     Version {
         value: Some(Bytes::from(vec![b'v'; size_bytes])),
@@ -122,8 +122,7 @@ pub fn version(size_bytes: usize) -> Version {
     }
 }
 
-/// Siblings of writers who saw nothing: the `writes`, each by the next of three
-/// coordinators.
+/// Returns the siblings created by blind writes, coordinated by three nodes in rotation.
 pub fn blind(writes: std::ops::Range<u64>, size_bytes: usize) -> SiblingSet {
     let mut set = SiblingSet::new();
     for write in writes {
@@ -133,8 +132,7 @@ pub fn blind(writes: std::ops::Range<u64>, size_bytes: usize) -> SiblingSet {
     set
 }
 
-/// What an item's state usually is: one version, and the writes of three
-/// coordinators before it, all of them seen.
+/// Returns a typical item state: one version that supersedes earlier writes by three coordinators.
 pub fn usual(size_bytes: usize) -> SiblingSet {
     let mut set = blind(0..9, 1);
     let seen = set.context().clone();

@@ -1,11 +1,9 @@
-//! Scenes of whole nodes: three of them in this process, with SQLite, sockets and
-//! all, but for what faces clients.
+//! Microbenchmarks for three in-process nodes with real SQLite stores and peer sockets.
 //!
-//! Promises: one thread runs them, so that what is counted is their work and hardly
-//! their order; their clock stands still while they are measured, so that nothing
-//! is done of their own accord but ticks that find nothing due, which are not
-//! counted. What one operation costs is what all three nodes do for it. Not in it:
-//! HTTP towards clients, the kernel, and modules.
+//! One thread runs all nodes, so that counts barely depend on scheduling. Their clock is frozen
+//! during a measurement, so no background work runs apart from empty ticks, which are not counted.
+//! An operation's cost is the total over all three nodes. The client-facing HTTP layer, the kernel
+//! and modules are excluded.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -38,30 +36,28 @@ use tokio::time::timeout;
 use super::world::TABLE;
 use super::{SMALL_BYTES, Scene};
 
-/// How many nodes there are, each with a copy of every item.
+/// Number of nodes. Each holds a replica of every item.
 const NODES: usize = 3;
-/// Into how many partitions the ring is cut: as usual.
+/// Number of ring partitions; the same as the production default.
 const PARTITIONS: u32 = 256;
-/// How many items are written and read in turn.
+/// Number of items that are written and read in rotation.
 const ITEMS: u64 = 64;
-/// How many clients ask at the same time, in the scene that is about that.
 const AT_ONCE: usize = 32;
-/// How long one step of the nodes' clock is while they find each other, and how long
-/// it really takes: long enough for each of them to be ticked in it, watched or not.
+/// Amount by which the manual clock advances per startup step. Each step also sleeps long enough
+/// for every node to tick, even under instrumentation.
 const STEP_MS: u64 = 25;
 const STEP: Duration = Duration::from_millis(10);
-/// In how many such steps they must have found each other.
+/// Maximum number of clock steps for the cluster to form.
 const MAX_STEPS: usize = 10_000;
-/// How many more it takes until they have compared what they hold.
+/// Extra clock steps that let the initial anti-entropy round finish.
 const STEPS_TO_REST: usize = 200;
-/// How long an answer may really take: a machine that is busy is no failure, and one that
-/// never comes is not waited for.
+/// Real-time limit for a response: generous enough for a busy machine, but prevents a hang.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// Threads wake each other, and how often depends on who is faster: three runs of the same
-/// code differed by 0.3 %, and another machine has other threads.
+/// Allowed variation of instruction counts, which depend on thread wakeups. Three runs on one
+/// machine differed by 0.3%; other machines may differ more.
 const SPREAD_PERCENT: f64 = 10.0;
 
-/// Lets the peers of one node in.
+/// Accepts peer connections for one node.
 async fn listen(listener: TcpListener, transport: Arc<HttpTransport>) {
     loop {
         let (stream, _) = listener.accept().await.expect("accepts");
@@ -79,7 +75,7 @@ async fn listen(listener: TcpListener, transport: Arc<HttpTransport>) {
     }
 }
 
-/// Three nodes, and what a client knows of their items.
+/// Three in-process nodes, and the client's causal context for each item.
 struct Cluster {
     runtime: Runtime,
     nodes: Vec<Arc<Node>>,
@@ -102,7 +98,7 @@ impl Cluster {
             tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         let dir = tempfile::tempdir().expect("a directory");
         let clock = Arc::new(ManualClock::default());
-        // Time zero is before all times.
+        // Start at a realistic wall time, because zero is treated as earlier than any timestamp.
         clock.advance_ms(1_700_000_000_000);
         let (nodes, stores) = runtime.block_on(async {
             let mut listeners = Vec::new();
@@ -153,7 +149,7 @@ impl Cluster {
         cluster
     }
 
-    /// Lets time pass until this holds of every node.
+    /// Advances the clock until `condition` holds on every node.
     fn pass_until(&self, clock: &ManualClock, holds: impl Fn(&Node) -> bool) {
         for _ in 0..MAX_STEPS {
             if self.nodes.iter().all(|node| holds(node)) {
@@ -192,7 +188,7 @@ impl Cluster {
         self.turn % ITEMS
     }
 
-    /// A put by a client that has read, or written, the item before.
+    /// Builds a put for the next item, with the context of its previous write.
     fn next_put(&mut self) -> (u64, ItemRequest) {
         let number = self.item();
         let ask = Ask::Put {
@@ -222,7 +218,7 @@ impl Cluster {
         response
     }
 
-    /// All of them at once, and waits for the last.
+    /// Runs the get requests concurrently and waits for all of them.
     fn get_all(&self, requests: Vec<ItemRequest>) {
         let asking = async {
             let node = &self.nodes[0];
@@ -242,8 +238,8 @@ impl Cluster {
         self.runtime.block_on(asking);
     }
 
-    /// Asks. What the third replica answers after the client was told is taken in
-    /// while the next one is asked, so each time has it once.
+    /// Executes a request on node 0. The third replica's late response is processed during the next
+    /// request, so each iteration still includes one.
     fn ask(&self, request: ItemRequest) -> Response {
         let answered = async { timeout(PATIENCE, self.nodes[0].item(request)).await };
         let answered = self.runtime.block_on(answered);
@@ -251,7 +247,6 @@ impl Cluster {
     }
 }
 
-/// Starts one node.
 fn start(
     number: usize,
     listener: TcpListener,
@@ -308,23 +303,23 @@ fn start(
     (node, store)
 }
 
-/// The nodes, once somebody wants them. They stand still while nobody asks them, and who
-/// stands still for longer than peers' patience loses connections, and what was said on
-/// them: so they are made only when their scenes are played, one right after the other.
+/// A cluster that is started on first use. Its nodes only run during requests, and a long stall
+/// would time out peer connections and lose messages, so it starts just before its scenarios run.
 type Late = Rc<RefCell<Option<Cluster>>>;
 
 fn with<T>(late: &Late, work: impl FnOnce(&mut Cluster) -> T) -> T {
     work(late.borrow_mut().get_or_insert_with(Cluster::new))
 }
 
-/// A whole put and a whole get with n = 3, r = w = 2, on three nodes.
+/// Returns scenarios for complete puts and gets on three nodes with n = 3 and r = w = 2.
 pub fn scenes() -> Vec<Scene> {
     let cluster = Late::default();
     let (maker, puts) = (cluster.clone(), cluster.clone());
     let (asks, gets) = (cluster.clone(), cluster.clone());
     let (many_asks, many_gets) = (cluster.clone(), cluster);
     vec![
-        // An item is put once a batch: each put needs what the last one told.
+        // Write each item once per batch, because a put needs the context returned by the previous
+        // one.
         Scene::new(
             "node/put on three",
             move || with(&maker, Cluster::next_put),
@@ -338,7 +333,7 @@ pub fn scenes() -> Vec<Scene> {
             move |request| with(&gets, |cluster| cluster.get(request)),
         )
         .that_varies_by(SPREAD_PERCENT),
-        // As under load: what several have in common is done once.
+        // Concurrent gets amortize shared work, as they do under load.
         Scene::new(
             format!("node/{AT_ONCE} gets at once on three"),
             move || with(&many_asks, |cluster| (0..AT_ONCE).map(|_| cluster.next_get()).collect()),

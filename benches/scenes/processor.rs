@@ -1,24 +1,23 @@
-//! Processor time: what work costs, however many others share the machine.
+//! A Criterion measurement of process CPU time, which is unaffected by other load on the machine.
 
 use std::time::Duration;
 
 use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 
-/// User and system time of all threads of this process, in nanoseconds.
+/// Returns the user and system CPU time of all threads in this process, in nanoseconds.
 fn spent_ns() -> u64 {
     let mut time = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: the call writes into `time`, which lives until after it, and nowhere
-    // else.
+    // SAFETY: `clock_gettime` only writes to `time`, which outlives the call.
     let failed = unsafe { libc::clock_gettime(libc::CLOCK_PROCESS_CPUTIME_ID, &raw mut time) };
     assert_eq!(failed, 0, "every system that kinfold runs on has this clock");
     time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
-/// Processor time for criterion, shown as it shows times of the clock.
+/// Measures CPU time for Criterion, and formats it like wall time.
 pub struct Processor(WallTime);
 
 impl Processor {
-    /// There is but one.
+    /// Creates the CPU time measurement.
     pub fn new() -> Processor {
         Processor(WallTime)
     }

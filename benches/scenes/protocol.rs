@@ -1,4 +1,5 @@
-//! Scenes of the protocol: rings, and whole puts and gets on three machines.
+//! Microbenchmarks for the protocol: ring operations, and complete puts and gets on three state
+//! machines.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,12 +15,12 @@ use kinfold::protocol::ring::Ring;
 use super::world::{TABLE, World};
 use super::{SMALL_BYTES, Scene};
 
-/// Into how many partitions the machines' ring is cut: as usual.
+/// Number of ring partitions; the same as the production default.
 const PARTITIONS: u32 = 256;
-/// How many items are written and read in turn.
+/// Number of items that are written and read in rotation.
 const ITEMS: u64 = 64;
 
-/// Three machines, and what a client knows of their items.
+/// Three protocol state machines, and the client's causal context for each item.
 struct Shop {
     world: World,
     contexts: Vec<Context>,
@@ -63,7 +64,7 @@ impl Shop {
         }
     }
 
-    /// A put by a client that has read, or written, the item before.
+    /// Builds a put for the next item, with the context of its previous write.
     fn next_put(&mut self) -> (u64, ItemRequest) {
         let number = self.item();
         let ask = Ask::Put {
@@ -94,13 +95,14 @@ impl Shop {
     }
 }
 
-/// A whole put and a whole get with n = 3, r = w = 2, on three machines: what the
-/// protocol costs on all three together, stores in memory included.
+/// Returns scenarios for a complete put and get with n = 3 and r = w = 2. The cost is the total
+/// over three state machines and their in-memory stores.
 pub fn machine_scenes() -> Vec<Scene> {
     let shop = Rc::new(RefCell::new(Shop::new()));
     let (maker, puts, asks, gets) = (shop.clone(), shop.clone(), shop.clone(), shop);
     vec![
-        // An item is put once a batch: each put needs what the last one told.
+        // Write each item once per batch, because a put needs the context returned by the previous
+        // one.
         Scene::new(
             "machine/put on three",
             move || maker.borrow_mut().next_put(),
@@ -115,7 +117,7 @@ pub fn machine_scenes() -> Vec<Scene> {
     ]
 }
 
-/// So many nodes in five zones, of three weights.
+/// Returns layout candidates spread over five zones and three weights.
 fn candidates(nodes: usize) -> Vec<Candidate> {
     (0..nodes)
         .map(|number| Candidate {
@@ -126,13 +128,13 @@ fn candidates(nodes: usize) -> Vec<Candidate> {
         .collect()
 }
 
-/// A layout for so many nodes.
+/// Computes a layout for the given numbers of nodes and partitions.
 fn layout(nodes: usize, partitions: u32) -> Layout {
     let members = candidates(nodes);
     Layout::founding(partitions, 3, members[0].clone()).next(&members)
 }
 
-/// The ring of 1,000 nodes and 65,536 partitions: built, and asked.
+/// Returns scenarios that build and query a ring of 1,000 nodes and 65,536 partitions.
 pub fn ring_scenes() -> Vec<Scene> {
     let layout = Arc::new(layout(1_000, 65_536));
     let ring = Ring::new(layout.clone());
@@ -144,7 +146,7 @@ pub fn ring_scenes() -> Vec<Scene> {
             "ring/preference list, 1,000 nodes, 65,536 partitions",
             || (),
             move |()| {
-                // A step that visits every partition, far from the last one.
+                // A large odd stride visits every partition without cache locality.
                 partition = (partition + 40_503) % 65_536;
                 ring.preference(Partition(partition)).len()
             },

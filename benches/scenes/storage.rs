@@ -1,5 +1,5 @@
-//! Scenes of the store: rows to bytes and back, and SQLite's changes and reads
-//! from the request to the answer, its threads included.
+//! Microbenchmarks for the store: row encoding and decoding, and SQLite reads and writes from
+//! request to reply, including the store's threads.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -17,12 +17,11 @@ use kinfold::store::{Store, row};
 
 use super::{LARGE_BYTES, SMALL_BYTES, Scene, blind, dot, key, usual, version};
 
-/// Over how many partitions keys are spread.
 const PARTITIONS: u64 = 256;
-/// How many items the reads choose from.
+/// Number of items preloaded into the store.
 const ITEMS: u64 = 1_000;
 
-/// Rows, as they are encoded into a file.
+/// Returns scenarios that encode and decode stored rows.
 pub fn row_scenes() -> Vec<Scene> {
     let mut scenes = Vec::new();
     for (what, set) in [
@@ -37,7 +36,7 @@ pub fn row_scenes() -> Vec<Scene> {
         row::encode(&key, &row, state, &mut bytes);
         let batch = if bytes.len() > SMALL_BYTES * 2 { 32 } else { 1024 };
         let (at, stored) = (key.clone(), Bytes::from(bytes));
-        // The writer keeps one buffer.
+        // Reuse the buffer, as the store's writer thread does.
         let mut buffer = Vec::with_capacity(stored.len());
         let work = move |()| {
             row::encode(&key, &row, state, &mut buffer);
@@ -52,15 +51,15 @@ pub fn row_scenes() -> Vec<Scene> {
     scenes
 }
 
-/// How many answers are awaited, and a bell for the last one. A channel would make
-/// room for thirty answers each time, and that would be a tenth of what is counted.
+/// Counts outstanding replies and signals the last one. A channel would allocate about thirty slots
+/// each time, adding a tenth to the measured cost.
 #[derive(Default)]
 struct Awaited {
     open: Mutex<usize>,
     none: Condvar,
 }
 
-/// A store of one file in a directory of its own, with items in it.
+/// A single-file SQLite store in a temporary directory, preloaded with items.
 pub struct Place {
     pub store: Arc<SqliteStore>,
     value: Bytes,
@@ -76,7 +75,7 @@ impl Drop for Place {
 }
 
 impl Place {
-    /// With `ITEMS` items.
+    /// Opens a new store and preloads `ITEM_COUNT` items.
     pub fn new(durability: Durability) -> Rc<Place> {
         let dir = tempfile::tempdir().expect("a directory");
         let options = Options { durability, files: Some(1), ..Options::new(dir.path(), 1) };
@@ -92,7 +91,7 @@ impl Place {
         Rc::new(place)
     }
 
-    /// A put of an item that is not there yet.
+    /// Builds a put of a new item.
     pub fn new_item(&self) -> StoreRequest {
         let number = self.next.replace(self.next.get() + 1);
         self.put(number, Context::new())
@@ -123,7 +122,8 @@ impl Place {
         }
     }
 
-    /// The next put of one of the first items, by a client who saw those before it.
+    /// Builds a put that overwrites a preloaded item, with a context that covers its earlier
+    /// writes.
     pub fn next_version(&self) -> StoreRequest {
         let write = self.next.replace(self.next.get() + 1);
         let (number, earlier) = (write % ITEMS, write / ITEMS);
@@ -135,7 +135,7 @@ impl Place {
         self.put(number, client)
     }
 
-    /// What a peer's put of an item that is not there yet brings.
+    /// Builds a replicated write of a new item, as received from a peer.
     pub fn new_delta(&self) -> StoreRequest {
         let number = self.next.replace(self.next.get() + 1);
         StoreRequest::Update {
@@ -149,19 +149,19 @@ impl Place {
         }
     }
 
-    /// A read of one of the first items.
+    /// Builds a read of a preloaded item.
     pub fn read(&self) -> StoreRequest {
         let number = self.next.replace(self.next.get() + 1) * 7919 % ITEMS;
         StoreRequest::Read { partition: partition(number), key: key(number) }
     }
 
-    /// Asks all at once, and waits for all.
+    /// Submits all requests at once and waits for their replies.
     pub fn ask(&self, requests: Vec<StoreRequest>) {
         *self.awaited.open.lock().expect("sound") = requests.len();
         for request in requests {
             let awaited = self.awaited.clone();
             let done = move |reply| {
-                // On a thread of the store's, whose end would show as well.
+                // This runs on a store thread; a panic there is still visible.
                 assert!(
                     matches!(
                         reply,
@@ -192,17 +192,17 @@ fn partition(number: u64) -> Partition {
     Partition((number * 0x9e37_79b9 % PARTITIONS) as u32)
 }
 
-/// When the item's puts are made.
+/// Returns the timestamp used for an item's puts.
 fn now_us(number: u64) -> u64 {
     1_700_000_000_000_000 + number
 }
 
-/// The epoch that the item's first put takes.
+/// Returns the epoch assigned by an item's first put.
 fn epoch(number: u64) -> Epoch {
     Epoch(0x9e37_79b9_7f4a_7c15 ^ number)
 }
 
-/// Puts of new items, so many asked for at once.
+/// Creates a scenario that submits `concurrency` puts of new items at a time.
 pub fn puts(durability: Durability, at_once: usize) -> Scene {
     let name = match durability {
         Durability::Os => "os",
@@ -218,7 +218,7 @@ pub fn puts(durability: Durability, at_once: usize) -> Scene {
     .in_batches_of(256 / at_once)
 }
 
-/// Puts that came to a peer first, of items that are new here.
+/// Creates a scenario that stores new items replicated from a peer.
 fn deltas() -> Scene {
     let place = Place::new(Durability::Os);
     let asks = place.clone();
@@ -230,7 +230,7 @@ fn deltas() -> Scene {
     .in_batches_of(256)
 }
 
-/// Puts over items that are there, one after the other.
+/// Creates a scenario that overwrites existing items, one at a time.
 fn next_versions() -> Scene {
     let place = Place::new(Durability::Os);
     let asks = place.clone();
@@ -242,7 +242,7 @@ fn next_versions() -> Scene {
     .in_batches_of(256)
 }
 
-/// Reads of items that are there, one after the other.
+/// Creates a scenario that reads existing items, one at a time.
 pub fn reads() -> Scene {
     let place = Place::new(Durability::Os);
     let asks = place.clone();
@@ -254,8 +254,8 @@ pub fn reads() -> Scene {
     .in_batches_of(256)
 }
 
-/// Those whose instructions are counted: mostly one at a time, so that no two
-/// threads race for what goes into one commit.
+/// Returns the store scenarios whose instructions are counted. Most submit one request at a time,
+/// so that group commit does not depend on thread timing.
 pub fn counted_scenes() -> Vec<Scene> {
     let mut scenes =
         vec![puts(Durability::Os, 1), puts(Durability::Os, 16), deltas(), next_versions(), reads()];
@@ -265,5 +265,6 @@ pub fn counted_scenes() -> Vec<Scene> {
     scenes
 }
 
-/// Threads that wait for each other take a few system calls more or less.
+/// Allowed variation of instruction counts, because thread synchronization needs a varying number
+/// of system calls.
 const STORE_SPREAD_PERCENT: f64 = 5.0;

@@ -1,7 +1,7 @@
-//! Machines in memory: whole nodes but for sockets, disks and modules.
+//! A cluster of protocol state machines in memory, without sockets, disks or modules.
 //!
-//! Promises: messages travel in no time and are not encoded, stores answer at once,
-//! time passes only in [`World::pass_until`], and the same calls give the same run.
+//! Messages are delivered instantly and unencoded, stores reply immediately, time advances only in
+//! [`MemoryCluster::advance_until`], and runs are deterministic.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -17,19 +17,18 @@ use kinfold::protocol::time::Now;
 use kinfold::store::Store;
 use kinfold::store::memory::MemoryStore;
 
-/// The table that every world has.
+/// Name of the table that the microbenchmarks use.
 pub const TABLE: &str = "items";
-/// How much virtual time passes between two ticks.
+/// Virtual time between two ticks.
 const TICK_MS: u64 = 25;
 
-/// A node.
 struct Node {
     id: NodeId,
     machine: Machine,
     store: MemoryStore,
 }
 
-/// Some nodes that reach each other.
+/// A fully connected cluster of in-memory nodes.
 pub struct World {
     nodes: Vec<Node>,
     now_ms: u64,
@@ -37,7 +36,7 @@ pub struct World {
     requests: u64,
 }
 
-/// What the `number`th node is called and how it is reached.
+/// Returns the name, address and zone of the node with this index.
 fn identity(number: usize, partitions: u32) -> Identity {
     let name = format!("n{number}");
     Identity {
@@ -54,7 +53,7 @@ fn identity(number: usize, partitions: u32) -> Identity {
 }
 
 impl World {
-    /// Three nodes that are ready, with a table of three replicas, and at rest.
+    /// Creates three nodes with a three-replica table, and runs until they are ready and idle.
     pub fn of_three(partitions: u32) -> World {
         let mut world = World { nodes: Vec::new(), now_ms: 1, responses: Vec::new(), requests: 0 };
         for number in 0..3 {
@@ -82,7 +81,7 @@ impl World {
         world
     }
 
-    /// Starts a node that remembers nothing.
+    /// Starts a node with no stored state.
     fn start(&mut self, identity: Identity) {
         let number = self.nodes.len();
         let id = identity.node;
@@ -99,12 +98,12 @@ impl World {
         self.carry_out(number, effects);
     }
 
-    /// The present.
+    /// Returns the current virtual time.
     fn now(&self) -> Now {
         Now { wall_us: 1_700_000_000_000_000 + self.now_ms * 1000, monotonic_ms: self.now_ms }
     }
 
-    /// A client asks a node, and is answered before this returns.
+    /// Executes a client request on a node synchronously and returns the response.
     pub fn ask(&mut self, node: usize, item: ItemRequest) -> Response {
         self.requests += 1;
         let request = RequestId(self.requests);
@@ -115,10 +114,10 @@ impl World {
         self.responses.pop().expect("one answer")
     }
 
-    /// Lets time pass until this holds.
+    /// Advances virtual time until `condition` holds.
     ///
     /// # Panics
-    /// If it takes longer than `patience_ms`.
+    /// Panics if that takes longer than `timeout_ms`.
     fn pass_until(&mut self, patience_ms: u64, done: impl Fn(&World) -> bool) {
         let begun_ms = self.now_ms;
         while !done(self) {

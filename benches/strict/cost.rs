@@ -1,9 +1,9 @@
-//! What requests on strict tables cost beside those on eventual ones.
+//! Compares the CPU cost of requests on strict and eventual tables.
 //!
-//! Values of 900 bytes. Each connection asks for items that its node leads, as clients that know the
-//! leader do, and in the eventual table for items of which its node is the first owner. The tables take
-//! turns, so both see the same machine; what counts is the median of the rounds' ratios of the processor
-//! time of all nodes.
+//! Values are 900 bytes. Like a leader-aware client, each connection only requests items for which
+//! its node is the leader (or, in the eventual table, the first primary). The tables alternate, so
+//! that both see the same machine conditions. The result is the median ratio of total CPU time over
+//! the rounds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,10 +21,10 @@ use tokio::time::Instant;
 use super::Args;
 use super::common::{Connection, NAMES, Servers};
 
-/// The default of `[cluster] partitions`.
+/// The default value of `[cluster] partitions`.
 const PARTITIONS: u32 = 256;
 
-/// Which node is the first owner of each partition, by its place in [`NAMES`].
+/// Returns the first primary of each partition, as an index into [`NODE_NAMES`].
 async fn leaders(servers: &Servers) -> anyhow::Result<Vec<usize>> {
     let client = Client::new(&servers.addresses[0])?;
     let mut leaders = vec![usize::MAX; PARTITIONS as usize];
@@ -46,14 +46,14 @@ async fn leaders(servers: &Servers) -> anyhow::Result<Vec<usize>> {
     Ok(leaders)
 }
 
-/// What the nodes did for a while.
+/// CPU cost and throughput of one measurement.
 struct Measured {
-    /// The processor time of all nodes for each request, in microseconds.
+    /// Total CPU time of all nodes per request, in microseconds.
     cost_us: f64,
     per_second: f64,
 }
 
-/// Asks for a while: puts new items, or reads those that were put.
+/// Puts new items, or reads previously written ones, for the configured duration.
 async fn measure(
     args: &Args,
     servers: &Servers,
@@ -73,7 +73,7 @@ async fn measure(
     for (place, (node, mut connection)) in connections.into_iter().enumerate() {
         let (leaders, next, method) = (leaders.clone(), next.clone(), method.clone());
         workers.spawn(async move {
-            // Each node has numbers of its own, and leaves out those that others lead.
+            // Each node has its own key counter, and skips keys that another node leads.
             let next = &next[node];
             let items = next.load(Ordering::Relaxed).max(1);
             let value = match method {
@@ -113,7 +113,7 @@ async fn measure(
     })
 }
 
-/// Measures puts and gets in both tables.
+/// Measures puts and gets on the eventual and the strict table, and prints the CPU ratios.
 pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     let leaders = Arc::new(leaders(servers).await?);
     let tables = ["raw", "strict"];
@@ -121,7 +121,7 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     for (method, what) in [(Method::PUT, "put"), (Method::GET, "get")] {
         let mut ratios = Vec::new();
         for round in 0..=args.rounds {
-            // Neither is always the first.
+            // Alternate which table goes first, to cancel ordering effects.
             let mut both = [None, None];
             for place in [round % 2, 1 - round % 2] {
                 let asked = (tables[place], method.clone());
@@ -132,7 +132,7 @@ pub async fn compare(args: &Args, servers: &Servers) -> anyhow::Result<()> {
                 unreachable!("both were measured");
             };
             if round == 0 {
-                // The first one warms up.
+                // The first round is a warm-up.
                 continue;
             }
             println!(

@@ -1,10 +1,11 @@
-//! What strict tables cost, on three real nodes. Run with `cargo bench --features bench --bench strict`.
+//! Benchmarks strict tables on three real nodes. Run with `cargo bench --features bench --bench
+//! strict`.
 //!
-//! | file | what it measures |
+//! | `--work` | measures |
 //! | --- | --- |
-//! | `cost.rs` | puts and gets, beside those of an eventual table |
-//! | `pauses.rs` | how long writes pause when their leader stops, is killed or hangs |
-//! | `tables.rs` | making a thousand tables, and what they cost afterwards |
+//! | `cost` | CPU cost of puts and gets, compared with an eventual table |
+//! | `pauses` | write unavailability when the leader stops, is killed or hangs |
+//! | `tables` | time to create a thousand tables, and their overhead afterwards |
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -20,24 +21,24 @@ use common::{Servers, TABLES};
 
 const STRICT: &str = "[tables.strict]\nconsistency = \"strict\"\n";
 
-/// Measures what strict tables cost
+/// Benchmark strict tables
 #[derive(Parser, Debug)]
 struct Args {
-    /// What to measure
+    /// Benchmarks to run
     #[arg(long, value_delimiter = ',', default_value = "cost,pauses,tables")]
     work: Vec<Work>,
-    /// How long each measurement lasts, in seconds
+    /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 4)]
     seconds: u64,
-    /// How many connections ask
+    /// Number of concurrent client connections
     #[arg(long, default_value_t = 32)]
     connections: usize,
-    /// How often each thing is measured
+    /// Number of repetitions of each measurement
     #[arg(long, default_value_t = 6)]
     rounds: usize,
     #[arg(long, value_name = "FILE", default_value = env!("CARGO_BIN_EXE_kinfold"))]
     server: PathBuf,
-    /// What `cargo bench` passes along
+    /// Set by `cargo bench`
     #[arg(long, hide = true)]
     bench: bool,
 }

@@ -1,7 +1,7 @@
-//! How long writes pause when their leader stops, is killed or hangs.
+//! Measures failover time when a Raft leader shuts down, is killed or hangs.
 //!
-//! One client writes an item at a node that does not lead it, over and over. No write may fail; the
-//! slowest one is the pause.
+//! One client repeatedly writes an item through a follower. No write may fail; the latency of the
+//! slowest write is the failover time.
 
 use std::time::Duration;
 
@@ -17,13 +17,12 @@ use super::Args;
 use super::common::{Connection, NAMES, Servers};
 
 const ITEM: &str = "/v1/tables/strict/items/one";
-/// For how long the client writes before the fault, and at least after it.
 const BEFORE: Duration = Duration::from_millis(300);
 const AFTER: Duration = Duration::from_secs(2);
-/// How often the cluster is asked whether it is whole, a tenth of a second apart.
+/// Maximum number of replication status checks, 100 ms apart.
 const LOOKS: usize = 1_200;
 
-/// Waits until strict tables have all their copies.
+/// Waits until all strict tables are fully replicated.
 pub async fn await_copies(servers: &Servers) -> anyhow::Result<()> {
     let client = Client::new(&servers.addresses[0])?;
     for _ in 0..LOOKS {
@@ -36,7 +35,7 @@ pub async fn await_copies(servers: &Servers) -> anyhow::Result<()> {
     bail!("strict tables do not get their copies")
 }
 
-/// The node that leads the item, by its place in [`NAMES`].
+/// Returns the item's Raft leader as an index into [`NODE_NAMES`].
 async fn leader(servers: &Servers) -> anyhow::Result<usize> {
     let client = Client::new(&servers.addresses[0])?;
     let told: Value = client.get(&format!("{ITEM}?explain=true")).await?.json()?;
@@ -44,7 +43,7 @@ async fn leader(servers: &Servers) -> anyhow::Result<usize> {
     leader.with_context(|| format!("no leader is named in {told}"))
 }
 
-/// Writes for a while, and returns how long the slowest write took.
+/// Writes the item repeatedly across the fault, and returns the highest latency.
 async fn write(mut connection: Connection) -> anyhow::Result<Duration> {
     let path = format!("{ITEM}?timeout_ms=20000");
     let (begun, mut slowest) = (Instant::now(), Duration::ZERO);
@@ -56,7 +55,8 @@ async fn write(mut connection: Connection) -> anyhow::Result<Duration> {
     Ok(slowest)
 }
 
-/// Sends the leader a signal while a client writes, and brings its node back afterwards.
+/// Signals the leader while a client writes, then restarts that node. Returns the highest write
+/// latency.
 async fn pause_after(servers: &mut Servers, signal: Signal) -> anyhow::Result<Duration> {
     let leader = leader(servers).await?;
     let other = &servers.addresses[(leader + 1) % NAMES.len()];
@@ -71,7 +71,7 @@ async fn pause_after(servers: &mut Servers, signal: Signal) -> anyhow::Result<Du
     Ok(pause)
 }
 
-/// Measures the pause after each kind of fault.
+/// Measures and prints the failover time for each kind of leader failure.
 pub async fn measure(args: &Args, servers: &mut Servers) -> anyhow::Result<()> {
     for (signal, what) in
         [(Signal::TERM, "stops"), (Signal::KILL, "is killed"), (Signal::STOP, "hangs")]

@@ -1,4 +1,5 @@
-//! Making a thousand strict tables, and what the nodes do afterwards beside what they did with one.
+//! Measures the time to create a thousand strict tables, and compares the CPU cost with one table
+//! and with a thousand.
 
 use std::time::Duration;
 
@@ -9,12 +10,12 @@ use tokio::time::{Instant, sleep};
 use super::common::{Connection, Servers};
 use super::{Args, cost};
 
-/// How many tables are made.
 const TABLES: usize = 1_000;
-/// For how long nodes are left alone, before and while their processor time is taken.
+/// Time that the nodes get to become idle, and then the time over which their idle CPU use is
+/// measured.
 const REST: Duration = Duration::from_secs(10);
 
-/// Says what the nodes take at rest, and for requests.
+/// Prints the nodes' idle CPU use and their CPU cost per request.
 async fn tell_cost(args: &Args, servers: &Servers, tables: usize) -> anyhow::Result<()> {
     sleep(REST).await;
     let before_s = servers.cpu_seconds()?;
@@ -24,7 +25,7 @@ async fn tell_cost(args: &Args, servers: &Servers, tables: usize) -> anyhow::Res
     cost::compare(args, servers).await
 }
 
-/// Makes the tables one after the other, and writes an item in each.
+/// Creates the tables sequentially, writes an item to each, and reports latency and CPU cost.
 pub async fn measure(args: &Args, servers: &Servers) -> anyhow::Result<()> {
     tell_cost(args, servers, 1).await?;
     let mut connection = Connection::open(&servers.addresses[0]).await?;

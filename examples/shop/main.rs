@@ -4,7 +4,7 @@
 use kinfold_client::{Client, ClientError, Key};
 use serde_json::json;
 
-/// Makes an order of what is in a cart.
+/// Creates an order from the contents of a customer's cart.
 pub async fn order(shop: &Client, customer: &str, number: &str) -> Result<(), ClientError> {
     let carts = shop.table("carts");
     let cart = carts.get(customer).await?;
@@ -13,7 +13,7 @@ pub async fn order(shop: &Client, customer: &str, number: &str) -> Result<(), Cl
         let order = shop.table("events").put(key, goods.bytes.clone());
         order.content_type("application/json").await?;
     }
-    // Only what was read goes: what another phone has added since then stays.
+    // Delete only the versions read, so that concurrent additions from another device survive.
     carts.delete(customer).context(cart.context()).await?;
     Ok(())
 }
@@ -23,7 +23,7 @@ async fn main() -> Result<(), ClientError> {
     let shop = Client::new("http://127.0.0.1:8101,http://127.0.0.1:8102")?;
     let session = shop.table("sessions").put("token", "ada");
     session.expires("30min").await?;
-    // Two editors may change two fields of one profile at the same moment.
+    // A map merges concurrent changes to different fields of a profile.
     let people = shop.maps("people");
     people.set("ada", json!({"name": "Ada"})).await?;
     shop.carts("carts").add("ada", "apple", 2).await?;

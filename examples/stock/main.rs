@@ -1,5 +1,5 @@
-//! Ten lamps and forty buyers at once: ten are sold. Start `kinfold dev`, then
-//! `cargo run --example stock`.
+//! Forty concurrent buyers compete for ten lamps. Start `kinfold dev`, then `cargo run --example
+//! stock`.
 
 use kinfold_client::{Client, ClientError, ErrorKind};
 use tokio::task::JoinSet;
@@ -10,7 +10,7 @@ pub async fn sell(client: &Client, goods: &'static str) -> Result<String, Client
     let mut buyers = JoinSet::new();
     for _ in 0..40 {
         let stock = stock.clone();
-        // Gives how many are left.
+        // Each task returns the remaining stock.
         buyers.spawn(async move { stock.add(goods, -1).await });
     }
     let mut sold = 0;

@@ -1,16 +1,16 @@
-//! `Accept` (RFC 9110, section 12.5.1): finds the type that a client prefers.
+//! Content negotiation with the `Accept` header (RFC 9110, section 12.5.1).
 //!
-//! Promises: the most specific range decides about a type; of types that the client likes equally
-//! the earlier of ours wins; unreadable ranges are skipped, and a header with only such ranges
-//! counts as none. Media type parameters other than `q` are not compared.
+//! Guarantees: the most specific matching media range determines a type's quality. Ties go to the
+//! type offered first. Malformed ranges are skipped, and a header without a valid range is treated
+//! as absent. Parameters other than `q` are ignored.
 
 use hyper::HeaderMap;
 use hyper::header::{ACCEPT, HeaderValue};
 
-/// The most ranges that are read: browsers send under ten.
+/// Maximum number of media ranges parsed. Browsers send fewer than ten.
 const MAX_RANGES: usize = 64;
 
-/// One media range with its quality in thousandths.
+/// A media range from an `Accept` header, with its q-value in thousandths.
 struct Range<'a> {
     kind: &'a str,
     subtype: &'a str,
@@ -49,7 +49,8 @@ fn range(text: &str) -> Option<Range<'_>> {
     Some(Range { kind, subtype, quality })
 }
 
-/// How much the client likes a type; none when no range covers it.
+/// Returns the q-value of the most specific range that matches `media_type`, or `None` if none
+/// matches.
 fn quality(ranges: &[Range<'_>], media_type: &str) -> Option<u32> {
     let essence = media_type.split(';').next().unwrap_or_default().trim();
     let (kind, subtype) = essence.split_once('/').unwrap_or((essence, ""));
@@ -71,8 +72,8 @@ fn quality(ranges: &[Range<'_>], media_type: &str) -> Option<u32> {
         .map(|(_, quality)| quality)
 }
 
-/// The offered type that the client likes best; none when it accepts none of them. Without an
-/// `Accept` it is the first.
+/// Returns the offered type that the client prefers, or `None` if it accepts none. Without an
+/// `Accept` header, returns the first.
 pub fn best<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
     let ranges = ranges(headers);
     if ranges.is_empty() {
@@ -88,13 +89,13 @@ pub fn best<'a>(headers: &HeaderMap, offered: &[&'a str]) -> Option<&'a str> {
     best.map(|(one, _)| one)
 }
 
-/// Whether the client explicitly rejects this type (`q=0`).
+/// Returns true if the client explicitly excludes `media_type` with `q=0`.
 ///
-/// A stored value has one type, and a client that lists others usually meant the form of the
-/// siblings (`multipart/mixed`): it gets the value all the same, as RFC 9110 allows, unless it
-/// rejects the type.
+/// A stored value has only one content type. A client that lists other types usually means the
+/// format for siblings (`multipart/mixed`), so it still gets the value unless it excludes that
+/// type, as RFC 9110 allows.
 pub fn rules_out(headers: &HeaderMap, media_type: &str) -> bool {
-    // Only a quality of zero rejects a type, and a quality needs this character.
+    // Fast path: a header without `;` cannot contain `q=0`.
     let has_parameters = |value: &HeaderValue| value.as_bytes().contains(&b';');
     headers.get_all(ACCEPT).iter().any(has_parameters)
         && quality(&ranges(headers), media_type) == Some(0)

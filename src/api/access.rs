@@ -1,9 +1,9 @@
-//! Identifies the client of a request, and decides what it may do.
+//! Authentication and authorization of client requests.
 //!
-//! Promises: the order is fixed, 401 before 403, and both before any lookup, so that a missing item
-//! and a forbidden one look alike; an unknown id and a wrong secret get the same answer, after the
-//! same time; an endpoint without a [`Right`] does not compile; no text shows a secret. In mode
-//! `off` all this costs one comparison.
+//! Guarantees: 401 is checked before 403, and both before any data lookup, so a client cannot
+//! distinguish a missing item from a forbidden one. An unknown key id and a wrong secret give the
+//! same response in the same time. Every endpoint must declare a [`RequiredPermission`] to compile.
+//! Secrets never appear in messages. With authentication off, the cost is one comparison.
 
 pub mod audit;
 pub mod browsers;
@@ -39,53 +39,54 @@ use crate::signing;
 
 pub use self::needs::Right;
 
-/// How often the node checks whether it still hears the other members.
+/// How often the node rechecks that it is in contact with its peers and that its access keys are
+/// current.
 const LISTEN_EVERY_MS: u64 = 1_000;
-/// How often, and at which intervals, a request checks whether a node that was away has caught up:
-/// for a second at most.
+/// How many times a request polls for a restarted or resumed node to sync its access keys. The
+/// total wait is at most one second.
 const SETTLING_LOOKS: usize = 100;
 const SETTLING_PAUSE: Duration = Duration::from_millis(10);
-/// The scheme with which keys are sent (RFC 6750).
+/// The `Authorization` scheme for access keys (RFC 6750).
 const BEARER: &str = "bearer ";
 
-/// The node's settings for access.
+/// A node's authentication, CORS and audit settings.
 #[derive(Debug, Default)]
 pub struct Guard {
     pub mode: Mode,
-    /// The cluster's secret: none in mode `off`.
+    /// The cluster secrets; `None` if authentication is off.
     pub secrets: Option<Shared>,
-    /// How long after the last sign of life from the other members keys are still accepted.
+    /// How long after losing contact with all peers the node still accepts access keys.
     pub stale_after: Option<Duration>,
     pub browsers: Browsers,
     pub audit: Audit,
     pub memory: Memory,
 }
 
-/// The state that a guard keeps between requests.
+/// Access control state shared between requests: log throttling and cached freshness checks.
 #[derive(Debug, Default)]
 pub struct Memory {
     told: RefusalLog,
     listened_ms: AtomicU64,
     is_stale: AtomicBool,
-    /// When the node was last seen to be up to date.
+    /// When the node last confirmed that its access keys are up to date.
     settled_ms: AtomicU64,
 }
 
-/// Why the client of a request is unknown.
+/// The reason that a client failed authentication.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Denial {
-    /// The request has no key.
+    /// The request has no access key.
     Missing,
-    /// The cluster has no such key, or its secret is wrong.
+    /// The access key does not exist, or its secret is wrong.
     Unknown,
     Expired,
     Revoked,
-    /// This node does not know yet which keys are valid.
+    /// This node has not yet synced the access keys from its peers.
     Early,
 }
 
 impl Denial {
-    /// The reason's name in the metrics.
+    /// Returns the metrics label for this failure.
     fn as_str(self) -> &'static str {
         match self {
             Denial::Missing => "no_key",
@@ -119,18 +120,18 @@ impl Denial {
     }
 }
 
-/// The client of a request.
+/// The identity established by authenticating a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Who {
-    /// Any client: in this mode clients need no key.
+    /// Authentication is off, so the client needs no access key.
     Anyone,
     Key(KeyId),
-    /// A client that signed the request with the cluster's secret, if the signature is right.
+    /// The request claims to be signed with the cluster secret. The handler verifies the signature.
     Signed,
     Nobody(Denial),
 }
 
-/// Whether an answer says that its client lacks a key or a grant, or has used up its limits.
+/// Returns true for authentication, authorization and rate limit errors (401, 403 and 429).
 pub(super) fn is_refusal(status: StatusCode) -> bool {
     matches!(
         status,
@@ -138,21 +139,21 @@ pub(super) fn is_refusal(status: StatusCode) -> bool {
     )
 }
 
-/// The client of a request, with what is needed to judge it.
+/// A request's client identity, with the state needed to authorize it.
 pub struct Caller<'a> {
     who: Who,
-    /// The id of the key in the request, whether that is valid or not.
+    /// The id of the access key in the request, even if the key is invalid.
     shown: Option<KeyId>,
-    /// The address that the request came from, if it is known.
+    /// The remote socket address, if known.
     from: Option<SocketAddr>,
     guard: &'a Guard,
     metrics: &'a Metrics,
     clock: &'a dyn Clock,
-    /// The catalog from when the request came; none when clients need no key.
+    /// The catalog snapshot taken when the request arrived; `None` if authentication is off.
     catalog: Option<Arc<Catalog>>,
-    /// Whether this node has not heard the other members for too long.
+    /// Whether this node has been out of contact with its peers for longer than `stale_after`.
     is_stale: bool,
-    /// Whether it does not know yet which keys are valid.
+    /// Whether this node is still syncing the access keys from its peers.
     is_early: bool,
 }
 
@@ -177,7 +178,7 @@ impl fmt::Display for Caller<'_> {
 }
 
 impl Guard {
-    /// Identifies the client that sent a request with these headers.
+    /// Authenticates a request from its headers.
     pub(super) fn identify<'a>(
         &'a self,
         said: RequestHeaders,
@@ -216,8 +217,8 @@ impl Guard {
         }
     }
 
-    /// Whether the node knows which keys are valid. This is checked once a second: after a start or
-    /// a standstill of the node, keys may have been revoked meanwhile.
+    /// Returns false while the node is catching up after a restart or pause, during which access
+    /// keys may have been revoked. A true result is cached for one second.
     pub(super) fn is_settled(&self, service: &Node, clock: &dyn Clock) -> bool {
         let now_ms = clock.now().monotonic_ms;
         let last_ms = self.memory.settled_ms.load(Ordering::Relaxed);
@@ -232,8 +233,8 @@ impl Guard {
         is_settled
     }
 
-    /// Waits until the node knows which keys are valid, which takes milliseconds, and no longer
-    /// than a second. Returns whether it does.
+    /// Waits for the node to sync its access keys, which usually takes milliseconds. Returns false
+    /// after one second.
     pub(super) async fn settle(&self, service: &Node, clock: &dyn Clock) -> bool {
         for _ in 0..SETTLING_LOOKS {
             if self.is_settled(service, clock) {
@@ -244,8 +245,8 @@ impl Guard {
         false
     }
 
-    /// Whether this node has not heard the other members for too long. This is checked now and
-    /// then.
+    /// Returns true if this node has had no peer contact for `stale_after`. A false result is
+    /// cached for one second.
     fn is_stale(&self, service: &Node, now_ms: u64) -> bool {
         let Some(stale_after) = self.stale_after else {
             return false;
@@ -272,9 +273,9 @@ impl Guard {
     }
 }
 
-/// Finds the key in the headers, and checks it against the catalog. Returns the result and the
-/// key's id. `now_us` is the time by the clocks of all members, so that a single wrong clock
-/// refuses no key.
+/// Verifies the access key in the `Authorization` header against the catalog. Returns the principal
+/// and the presented key id. `now_us` is the cluster-wide time, so that one skewed clock cannot
+/// expire a key.
 fn who_shows(
     headers: &HeaderMap,
     catalog: &Catalog,
@@ -283,7 +284,7 @@ fn who_shows(
     let mut shown = headers.get_all(AUTHORIZATION).iter();
     let text = match (shown.next(), shown.next()) {
         (Some(one), None) => one.to_str().unwrap_or_default().trim(),
-        // With two keys it is unclear which one counts.
+        // Multiple `Authorization` headers are ambiguous.
         _ => return (Who::Nobody(Denial::Unknown), None),
     };
     if text.starts_with(signing::SCHEME) {
@@ -301,7 +302,7 @@ fn who_shows(
     let is_right = match known {
         Some(key) => key.has(&token.secret),
         None => {
-            // This takes as long as for a known key.
+            // Hash the secret anyway, so that timing does not reveal whether the key id exists.
             std::hint::black_box(token.secret.hash());
             false
         }
@@ -313,7 +314,8 @@ fn who_shows(
     (who, Some(token.id))
 }
 
-/// The client that has proven to hold this key.
+/// Returns the principal for an access key whose secret has been verified, checking for revocation
+/// and expiry.
 fn holder(catalog: &Catalog, id: KeyId, now_us: impl Fn() -> u64) -> Who {
     match catalog.key(id) {
         None => Who::Nobody(Denial::Unknown),
@@ -325,18 +327,18 @@ fn holder(catalog: &Catalog, id: KeyId, now_us: impl Fn() -> u64) -> Who {
     }
 }
 
-/// The key by which a client reads a table, or a partition key of it. A long answer uses this to
-/// check again whether the key is still valid.
+/// The access key and scope that authorized a read. Long-running responses use this to recheck the
+/// permission.
 #[derive(Clone, Debug)]
 pub struct Standing {
-    /// None: every client is allowed to read.
+    /// The access key, or `None` if authentication is not enforced.
     key: Option<KeyId>,
     table: Arc<str>,
     partition_key: Option<Vec<u8>>,
 }
 
 impl Standing {
-    /// Refuses a key that has ended since, or that no longer allows this read.
+    /// Fails if the access key has since expired, been revoked or lost the read permission.
     pub fn check(&self, service: &Node) -> Result<(), Problem> {
         let Some(id) = self.key else {
             return Ok(());
@@ -357,7 +359,8 @@ impl Standing {
 }
 
 impl Caller<'_> {
-    /// The client's standing for a table, or a partition key of it.
+    /// Captures the caller's authorization to read a table or partition key, so that it can be
+    /// rechecked later.
     pub fn standing(&self, table: &Arc<str>, partition_key: Option<&[u8]>) -> Standing {
         let enforces = self.guard.mode == Mode::Enforce;
         Standing {
@@ -370,18 +373,19 @@ impl Caller<'_> {
         }
     }
 
-    /// Whether every key is refused here, because the node does not know which ones are valid.
+    /// Returns true if this node rejects all access keys because it has lost peer contact and may
+    /// have missed revocations.
     pub fn is_shut_out(&self) -> bool {
         self.is_stale && self.guard.mode == Mode::Enforce
     }
 
-    /// Adds the address that the request came from.
+    /// Sets the request's remote address.
     pub(super) fn at(mut self, from: Option<SocketAddr>) -> Self {
         self.from = from;
         self
     }
 
-    /// Makes the client unknown if the node does not know yet whether its key is valid.
+    /// Treats the caller as unauthenticated if the node has not yet synced its access keys.
     pub(super) fn or_early(mut self, is_early: bool) -> Self {
         self.is_early = is_early;
         if let (true, Who::Key(_)) = (is_early, self.who) {
@@ -390,12 +394,12 @@ impl Caller<'_> {
         self
     }
 
-    /// Whether clients need no key here.
+    /// Returns true if authentication is off.
     pub fn is_anyone(&self) -> bool {
         self.who == Who::Anyone
     }
 
-    /// The client's key.
+    /// Returns the caller's access key, or `None` if it did not authenticate with one.
     fn key(&self) -> Option<&Key> {
         match self.who {
             Who::Key(id) => self.catalog.as_ref()?.key(id),
@@ -403,7 +407,7 @@ impl Caller<'_> {
         }
     }
 
-    /// The limits of the client's key, if it has any.
+    /// Returns the rate limits of the caller's access key, or `None` if it has none.
     fn limits(&self) -> Option<(KeyId, Limits)> {
         let Who::Key(id) = self.who else {
             return None;
@@ -412,7 +416,7 @@ impl Caller<'_> {
         (!limits.is_none()).then_some((id, limits))
     }
 
-    /// Whether the client may do this. Does not log or count anything.
+    /// Returns true if the caller may perform `action` on `scope`. Does not log or update metrics.
     pub fn is_allowed(&self, action: Action, scope: Scope<'_>) -> bool {
         if self.guard.mode != Mode::Enforce {
             return true;
@@ -421,14 +425,14 @@ impl Caller<'_> {
         !self.is_stale && key.is_some_and(|key| key.allows(action, scope))
     }
 
-    /// Whether the client may know of a table: a key sees the tables with which it may do anything.
+    /// Returns true if the table is visible to the caller, which requires any permission on it.
     pub fn sees(&self, table: &str) -> bool {
         self.guard.mode != Mode::Enforce
             || self.key().is_some_and(|key| key.allow.iter().any(|grant| grant.is_about(table)))
     }
 
-    /// Refuses an action that the client may not do: with 401 when the client is unknown, else with
-    /// 403.
+    /// Checks that the caller may perform `action` on `scope`. Fails with 401 if it is
+    /// unauthenticated, and otherwise with 403.
     pub fn may(&self, action: Action, scope: Scope<'_>) -> Result<(), Problem> {
         if self.is_anyone() {
             return Ok(());
@@ -440,17 +444,18 @@ impl Caller<'_> {
         self.lacks(action, &missing(action, scope))
     }
 
-    /// Refuses unknown clients.
+    /// Fails unless the caller has a valid access key or authentication is not enforced.
     pub fn is_known(&self) -> Result<(), Problem> {
         match self.who {
             Who::Key(_) if !self.is_stale => Ok(()),
             Who::Anyone => Ok(()),
-            // This is the least right that there is.
+            // Report the failure under `observe`, the weakest permission.
             _ => self.lacks(Action::Observe, ""),
         }
     }
 
-    /// Called when the client lacks a right: refuses the request, or only counts it.
+    /// Counts a failed permission check. Rejects the request in `enforce` mode, and only logs it in
+    /// `warn` mode.
     fn lacks(&self, action: Action, missing: &str) -> Result<(), Problem> {
         let reason = match self.who {
             _ if self.is_stale => "stale",
@@ -471,8 +476,8 @@ impl Caller<'_> {
         Ok(())
     }
 
-    /// Whether the log should mention this client and reason, and if so, how many earlier times
-    /// were not logged.
+    /// Throttles logging per client and reason. Returns `None` to suppress the message, or else the
+    /// number of messages suppressed since the last one, if any.
     fn is_news(&self, what: &'static str) -> Option<Option<u64>> {
         let ended = matches!(self.who, Who::Nobody(Denial::Expired | Denial::Revoked));
         let party = match (self.who, self.shown) {
@@ -485,7 +490,7 @@ impl Caller<'_> {
         Some((unlogged > 0).then_some(unlogged))
     }
 
-    /// Logs now and then that a request was refused, and why; see [`RefusalLog`].
+    /// Logs a rejected request and the reason, subject to throttling by [`RejectionLog`].
     pub(super) fn tell_refused(&self, request: &Parts, id: &HeaderValue, why: &ProblemCode) {
         if let Some(unlogged) = self.is_news(why.0) {
             tracing::warn!(
@@ -497,8 +502,7 @@ impl Caller<'_> {
         }
     }
 
-    /// The address that the connection came from, and the client's address if a proxy there gives
-    /// one.
+    /// Formats the remote address, plus the `X-Forwarded-For` header if present.
     pub fn origin(&self, headers: &HeaderMap) -> String {
         let from = match self.from {
             Some(address) => address.to_string(),
@@ -514,7 +518,7 @@ impl Caller<'_> {
         }
     }
 
-    /// The refusal for a client that lacks a grant, or a key.
+    /// Builds the error for a caller that is unauthenticated or lacks the grant `missing`.
     fn refusal(&self, missing: &str) -> Problem {
         match self.who {
             _ if self.is_stale => Problem::new(
@@ -532,13 +536,13 @@ impl Caller<'_> {
     }
 }
 
-/// 403 `forbidden`, with the grant that would be enough.
+/// Builds a 403 `forbidden` error that names the missing grant.
 fn forbidden(missing: &str) -> Problem {
     Problem::new(Code::Forbidden, format_args!("the key does not allow this: it lacks {missing}"))
         .with_member("missing", missing.into())
 }
 
-/// The smallest grant that would allow this, in the form that people write.
+/// Formats the narrowest grant that allows `action` on `scope`, such as `read:carts`.
 fn missing(action: Action, scope: Scope<'_>) -> String {
     match scope {
         Scope::Everything => format!("{action}:*"),

@@ -1,14 +1,12 @@
-//! A timer for hyper on one connection.
+//! A hyper timer that reuses one Tokio timer per connection.
 //!
-//! hyper waits for each head with a sleep of its own, which it drops when the head has come: nearly
-//! always at once. Registering a timer with the runtime and removing it costs more than routing a
-//! request, so all sleeps of a connection share one `Alarm`. It is set anew only when it has gone
-//! off, or would go off too late for a sleep.
+//! hyper creates a sleep for each request's header timeout, and usually drops it almost
+//! immediately. Registering and cancelling a Tokio timer costs more than routing a request, so all
+//! sleeps of a connection share one timer. It is reset only if it has fired or would fire too late.
 //!
-//! Promises: a sleep ends at its deadline, as precisely as the runtime's timers do. Not promised:
-//! that no task is woken without need (an alarm that was set for a sleep which is gone wakes its
-//! connection, once in the time of a sleep), and that two tasks may wait at once: a connection is
-//! one task.
+//! Guarantees: a sleep completes at its deadline, with the precision of Tokio's timers. A dropped
+//! sleep may cause one spurious wakeup per timeout period. Only one task may wait at a time, which
+//! suffices because each connection is a single task.
 
 use std::future::Future;
 use std::pin::{Pin, pin};
@@ -18,21 +16,22 @@ use std::time::{Duration, Instant};
 
 use hyper::rt::{Sleep, Timer};
 
-/// A timer for hyper, for one connection.
+/// A hyper `Timer` whose sleeps share a single Tokio timer. Use one per connection.
 #[derive(Default)]
 pub struct SharedAlarm(Arc<Mutex<Alarm>>);
 
-/// The alarm that all sleeps of a connection share.
+/// The Tokio timer shared by all sleeps of a connection.
 #[derive(Default)]
 struct Alarm {
-    /// None until the first sleep.
+    /// Created lazily by the first sleep.
     bell: Option<Pin<Box<tokio::time::Sleep>>>,
-    /// The task that is woken.
+    /// The waker currently registered with the Tokio timer.
     heard_by: Option<Waker>,
 }
 
 impl Alarm {
-    /// Ready when the deadline has come; otherwise the caller's task is woken then.
+    /// Returns `Ready` once `deadline` has passed. Otherwise arranges to wake the task no later
+    /// than that.
     fn poll_until(&mut self, deadline: Instant, context: &mut Context<'_>) -> Poll<()> {
         let deadline = tokio::time::Instant::from_std(deadline);
         let bell = self.bell.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(deadline)));
@@ -47,12 +46,13 @@ impl Alarm {
             bell.as_mut().reset(deadline);
         }
         self.heard_by = Some(waker.clone());
-        // Without this, a task that has used up its turn would be put off without being registered.
+        // Bypass Tokio's cooperative budget. With an exhausted budget, the poll would return
+        // `Pending` without registering the waker.
         pin!(tokio::task::coop::unconstrained(bell.as_mut())).poll(context)
     }
 }
 
-/// One sleep of a connection.
+/// A sleep future backed by the connection's shared timer.
 struct Until {
     deadline: Instant,
     alarm: Arc<Mutex<Alarm>>,
@@ -62,7 +62,7 @@ impl Future for Until {
     type Output = ();
 
     fn poll(self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
-        // The alarm is in a valid state even if another task panicked while it held the lock.
+        // Ignore lock poisoning: a panic cannot leave the timer state invalid.
         let alarm = self.alarm.lock();
         let mut alarm = alarm.unwrap_or_else(PoisonError::into_inner);
         alarm.poll_until(self.deadline, context)
@@ -95,7 +95,7 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
     const SHORT: Duration = Duration::from_millis(10);
 
-    /// Polls the sleep once, in the present task.
+    /// Polls `sleep` once in the current task and returns whether it has completed.
     async fn is_over(sleep: &mut Pin<Box<dyn Sleep>>) -> bool {
         poll_fn(|context| Poll::Ready(sleep.as_mut().poll(context).is_ready())).await
     }
@@ -105,15 +105,15 @@ mod tests {
         let timer = SharedAlarm::default();
         let mut long = timer.sleep(LONG);
         assert!(!is_over(&mut long).await);
-        // This sleep ends before the time that the alarm was set for.
+        // This sleep's deadline is earlier than the shared timer's.
         let begun = timer.now();
         timer.sleep(SHORT).await;
         assert!(timer.now() >= begun + SHORT);
-        // The alarm has gone off, and the longer sleeps go on.
+        // The shared timer has fired, but the longer sleeps are still pending.
         assert!(!is_over(&mut long).await);
         assert!(!is_over(&mut timer.sleep(LONG)).await);
         timer.sleep(SHORT).await;
-        // A sleep whose deadline has passed ends at once.
+        // A sleep whose deadline has passed completes immediately.
         timer.sleep_until(begun).await;
     }
 
@@ -123,8 +123,8 @@ mod tests {
         let mut gone = timer.sleep(SHORT);
         assert!(!is_over(&mut gone).await);
         drop(gone);
-        // This sleep begins while the alarm is still set for the dropped one. The alarm wakes it,
-        // and it goes on until its own deadline.
+        // The timer is still set for the dropped sleep. The new sleep is woken early and must keep
+        // waiting until its own deadline.
         let begun = timer.now();
         timer.sleep(2 * SHORT).await;
         assert!(timer.now() >= begun + 2 * SHORT);

@@ -1,10 +1,9 @@
-//! Batches: `POST /v1/batch`, up to a thousand requests for items in one.
+//! `POST /v1/batch`: executes up to 1,000 item requests in one HTTP request.
 //!
-//! Promises: a fault that is visible in the body or the tables' definitions refuses the whole batch
-//! before anything is done, and the answer names the request; a fault that only the owners or a
-//! module can find fails its own request, and the answer's status says that one failed. Requests
-//! that are carried out together share messages and commits. Not promised: that all are done or
-//! none.
+//! Guarantees: an error that can be detected from the body and the table definitions rejects the
+//! entire batch before anything runs, and names the offending request. An error from a replica or
+//! module fails only its own request, and is reflected in the batch's status. Requests in the same
+//! chunk share peer messages and commits. Batches are not atomic.
 
 pub(super) mod answer;
 pub(super) mod request;
@@ -38,22 +37,23 @@ use crate::protocol::id::TableId;
 use crate::protocol::message::{Ask, ItemRequest, Response as NodeResponse};
 use crate::protocol::strict::request::{Ask as StrictAsk, Response as StrictResponse};
 
-/// The most requests of a batch: as many as the items of the longest page.
+/// Maximum number of requests in a batch, equal to the maximum page size.
 pub const MAX_REQUESTS: usize = 1_000;
-/// The longest body, and the longest answer, in bytes.
+/// Maximum size of a batch's request body and of its response.
 pub const MAX_BYTES: u64 = 16 << 20;
-/// How many requests of a batch are carried out at a time: enough to share a commit, and no more
-/// than a core handles of single ones (`ITEM_REQUESTS_PER_CORE`).
+/// The number of batch requests executed concurrently: enough to share a commit, but within the
+/// per-core limit for single requests (`ITEM_REQUESTS_PER_CORE`).
 const TOGETHER: usize = 100;
-/// About how many requests of a batch cost as much as a single one: the gate counts them so.
+/// For concurrency limiting, this many batched requests count as one single request, which costs
+/// about the same.
 const AS_ONE: usize = 3;
 
-/// How many bytes the heavy items of requests may have that are carried out together. A larger one
-/// is read alone.
+/// Maximum total size of the large items in one chunk. An item above this limit is the only large
+/// item in its chunk.
 const MAX_HEAVY_BYTES: u64 = MAX_BYTES;
 
 impl Endpoint {
-    /// Many requests for items in one.
+    /// Executes multiple item requests in one HTTP request.
     pub const BATCH: Self = Endpoint {
         methods: "POST",
         about: About::Items,
@@ -201,7 +201,7 @@ impl Endpoint {
     };
 }
 
-/// Reads the body of a request whose headers say nothing that a batch cannot keep.
+/// Rejects headers that batches do not support, then reads the request body.
 async fn read(call: &mut Call<'_>, pass: &mut Pass<'_>) -> Result<Bytes, Problem> {
     headers::require_content_type(&call.parts.headers, &[JSON])?;
     items::refuse_partial_content(call.said, &call.parts.headers)?;
@@ -215,7 +215,7 @@ async fn read(call: &mut Call<'_>, pass: &mut Pass<'_>) -> Result<Bytes, Problem
     call.body.read(MAX_BYTES).await
 }
 
-/// Answers the request.
+/// Handles `POST /v1/batch`: validates all requests, then executes them in chunks.
 async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> super::Answer {
     let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
@@ -243,7 +243,7 @@ async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> sup
         let has_room = pass.admit_heavy(weight, &mut left_ms).await.is_ok();
         let has_room = |one: &Checked| has_room || weight_of(service, one) == 0;
         let has_room: Vec<bool> = some.iter().map(has_room).collect();
-        // Requests for whose answers there is no more room are not carried out.
+        // Skip reads once the response has reached its size limit.
         let reads = !answers.is_full;
         let asked: Vec<&Checked> = some
             .iter()
@@ -272,8 +272,8 @@ async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> sup
     Ok(answers.into_response(checked.len()))
 }
 
-/// Has the node carry out these requests. What a client may not read is left out of the answers,
-/// which are in the order of the requests.
+/// Executes requests concurrently and returns their results in order. Omits values that the client
+/// may not read.
 async fn carry_out(service: &Node, asked: &[&Checked], timeout_ms: u64) -> Vec<Told> {
     let (mut eventual, mut strict) = (Vec::new(), Vec::new());
     for one in asked {
@@ -297,7 +297,7 @@ async fn carry_out(service: &Node, asked: &[&Checked], timeout_ms: u64) -> Vec<T
     told.map(|told| told.expect("each request has an answer")).collect()
 }
 
-/// The size of a request's item, if it is heavy and has to be read.
+/// Returns the size of the request's item if it is large and must be read, and otherwise 0.
 pub(super) fn weight_of(service: &Node, one: &Checked) -> u64 {
     match one.verb {
         Verb::Put if one.table.module.is_none() => 0,
@@ -306,8 +306,7 @@ pub(super) fn weight_of(service: &Node, one: &Checked) -> u64 {
     }
 }
 
-/// Takes the next requests that are carried out together, and returns how many bytes their heavy
-/// items have.
+/// Splits the next chunk off `remaining`. Also returns the total size of its large items.
 fn take_together<'c>(service: &Node, rest: &mut &'c [Checked]) -> (&'c [Checked], u64) {
     let mut total = 0;
     let fits = |one: &&Checked| {
@@ -322,7 +321,7 @@ fn take_together<'c>(service: &Node, rest: &mut &'c [Checked]) -> (&'c [Checked]
     (some, total)
 }
 
-/// What a batch uses of the limits of its tables and of its client.
+/// A batch's usage, charged against the rate limits of its tables and of the client's access key.
 pub(super) struct Used {
     tables: BTreeMap<TableId, (Share, Usage)>,
     key: Share,
@@ -363,7 +362,7 @@ impl Used {
         shares::admit(service, &all)
     }
 
-    /// Counts the values that were read.
+    /// Charges the bytes of the values that were read.
     pub fn charge<'a>(&self, service: &Node, told: impl Iterator<Item = (&'a Checked, &'a Told)>) {
         for (one, told) in told.filter(|(one, _)| one.verb == Verb::Get) {
             let (share, _) = &self.tables[&one.table.id];
@@ -381,15 +380,15 @@ impl Used {
     }
 }
 
-/// The answers so far.
+/// Accumulates the per-request responses of a batch as JSON.
 #[derive(Default)]
 struct Answers {
-    /// The answers' JSON, separated by commas.
+    /// The serialized responses, separated by commas.
     text: Vec<u8>,
     failed: usize,
-    /// Whether anything was stored, or may have been.
+    /// Whether any write was applied or may have been.
     has_written: bool,
-    /// Whether an answer found no room.
+    /// Whether the response has reached its size limit.
     is_full: bool,
 }
 

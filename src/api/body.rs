@@ -1,10 +1,9 @@
-//! Request bodies: read up to a limit, within a time, or not at all.
+//! Reads request bodies with a size limit and a timeout, or discards them.
 //!
-//! Promises: a body whose `Content-Length` is over the limit is refused before any of it is
-//! requested (`Expect: 100-continue` is then never answered); one of unknown length is refused at
-//! the first byte over the limit. Bytes that are unread when the answer is ready are read and
-//! discarded while it is sent, for a bounded time: if a server closes a connection with unread
-//! bytes, many clients get a reset and lose the answer.
+//! Guarantees: a body whose `Content-Length` exceeds the limit is rejected before it is read,
+//! without sending `100 Continue`. A body of unknown length is rejected as soon as it exceeds the
+//! limit. Unread bytes are drained for a bounded time while the response is sent, because closing a
+//! socket with unread data resets it and many clients then lose the response.
 
 use std::future::{Future, poll_fn};
 use std::pin::{Pin, pin};
@@ -18,16 +17,15 @@ use hyper::body::{Body as _, Incoming};
 use super::headers::RequestHeaders;
 use super::problem::{Code, Problem};
 
-/// How long a client may take over its body. A megabyte in 30 s is 280 kbit/s;
-/// slower clients hold memory for too long.
+/// Timeout for reading a request body. One megabyte in 30 s is 280 kbit/s; slower clients would
+/// hold memory for too long.
 const READ_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long an unwanted body is read and discarded before the connection is closed. Proxies go on
-/// sending after the answer has come, and take a connection that closes meanwhile for a broken
-/// server: nginx then sends no requests to this node for ten seconds. They get as long as clients
-/// get for wanted bodies; it costs no memory.
+/// How long an unneeded body is drained before the connection is closed. Proxies keep sending after
+/// an early response and treat a close as a server failure: nginx then avoids the node for ten
+/// seconds. Draining uses no memory, so it gets the full read timeout.
 const DISCARD_TIMEOUT: Duration = READ_TIMEOUT;
 
-/// A body that may still be read.
+/// A request body that has not been consumed yet.
 #[derive(Debug, Default)]
 pub struct RequestBody {
     incoming: Option<Incoming>,
@@ -36,7 +34,7 @@ pub struct RequestBody {
 }
 
 impl RequestBody {
-    /// The body of a request with these headers.
+    /// Wraps a request's body, recording whether the client expects `100 Continue`.
     pub fn new(said: RequestHeaders, incoming: Incoming) -> Self {
         RequestBody {
             incoming: (!incoming.is_end_stream()).then_some(incoming),
@@ -44,8 +42,8 @@ impl RequestBody {
         }
     }
 
-    /// How many bytes to reserve before [`RequestBody::read`] with this limit: the length that the
-    /// client gives, or the limit if it gives none. Zero for a body that is going to be refused.
+    /// Returns the number of bytes to reserve before [`RequestBody::read`]: the declared length, or
+    /// the limit if there is none. Returns 0 for an oversized body, which will be rejected.
     pub fn expected_bytes(&self, limit_bytes: u64) -> u64 {
         let Some(incoming) = &self.incoming else {
             return 0;
@@ -57,7 +55,7 @@ impl RequestBody {
         }
     }
 
-    /// Reads the whole body; 413 when it has more than `limit_bytes`.
+    /// Reads the entire body. Fails with 413 if it exceeds `limit_bytes`.
     pub async fn read(&mut self, limit_bytes: u64) -> Result<Bytes, Problem> {
         let too_large = || {
             Problem::body_too_large(format_args!(
@@ -78,7 +76,7 @@ impl RequestBody {
                 let frame = frame.map_err(|error| {
                     Problem::bad_request(format_args!("the body ended early: {error}"))
                 })?;
-                // Trailers have no meaning in this API.
+                // Ignore HTTP trailers.
                 let Ok(data) = frame.into_data() else {
                     continue;
                 };
@@ -87,7 +85,7 @@ impl RequestBody {
                     return Err(too_large());
                 }
                 if first.is_empty() && whole.is_empty() {
-                    // Most bodies come in one piece, which need not be copied.
+                    // Most bodies arrive in a single chunk, which need not be copied.
                     first = data;
                 } else {
                     if whole.is_empty() {
@@ -103,7 +101,7 @@ impl RequestBody {
             let mut all = pin!(all);
             let at_once = poll_fn(|context| Poll::Ready(all.as_mut().poll(context))).await;
             match at_once {
-                // Most bodies arrive together with their heads, and need no timer.
+                // Fast path: most bodies arrive with the headers and need no timer.
                 Poll::Ready(read) => read,
                 Poll::Pending => {
                     tokio::time::timeout(READ_TIMEOUT, all).await.unwrap_or_else(|_| {
@@ -124,28 +122,27 @@ impl RequestBody {
         read
     }
 
-    /// Discards what was not read, while the answer is sent.
+    /// Drains any unread body in the background while the response is sent.
     pub fn discard(&mut self) {
         let Some(mut incoming) = self.incoming.take() else {
             return;
         };
         if self.waits {
-            // Polling would ask the client to send a body that is not wanted.
+            // Polling the body would send `100 Continue` and make the client upload it.
             return;
         }
         if take_what_is_there(&mut incoming) {
             return;
         }
-        // Such a task ends with its connection at the latest, and the number of connections is
-        // bounded.
+        // These tasks are bounded: each ends with its connection, and connections are limited.
         tokio::spawn(tokio::time::timeout(DISCARD_TIMEOUT, async move {
             while let Some(Ok(_)) = incoming.frame().await {}
         }));
     }
 }
 
-/// Discards the bytes of a body that have arrived. True when that was all of it, which is the usual
-/// case, since bodies arrive with their heads.
+/// Discards the body bytes already received. Returns true if that was the entire body, which is the
+/// usual case.
 fn take_what_is_there(incoming: &mut Incoming) -> bool {
     let mut context = Context::from_waker(Waker::noop());
     loop {

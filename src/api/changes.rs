@@ -1,10 +1,13 @@
-//! `GET /v1/tables/{table}/changes`: lists the items that changed, each in its present state.
+//! `GET /v1/tables/{table}/changes`: the change feed, which returns changed items in their current
+//! state.
 //!
-//! Promises: the reader gets every write that was acknowledged since the cursor was made, or a
-//! later state that covers it; a cursor covers what was sent and nothing else. As NDJSON an answer
-//! goes on until its client has enough, and has a new cursor at least every ten seconds. Not
-//! promised: an order between items. With `every=true` it gives a strict table's history instead: every
-//! change, in the order of each item's changes.
+//! Guarantees: a consumer receives every write acknowledged after its cursor was issued, or a later
+//! state that supersedes it. A cursor covers exactly the changes already sent. An NDJSON response
+//! streams until the client disconnects, with a new cursor at least every ten seconds. There is no
+//! ordering between items.
+//!
+//! With `every=true`, the feed returns a strict table's history instead: every change, ordered per
+//! item.
 
 use std::sync::Arc;
 
@@ -34,35 +37,35 @@ use crate::protocol::groups::derivations;
 use crate::protocol::message::Refusal;
 use crate::protocol::strict::derived::history::History;
 
-/// How many items an answer has unless the client says otherwise.
+/// The default number of items per response.
 const DEFAULT_LIMIT: u32 = 100;
-/// The longest wait, in milliseconds: proxies often close connections that are silent for longer.
+/// Maximum long-poll duration. Proxies often close connections that are idle for longer.
 const MAX_WAIT_MS: u64 = 60_000;
-/// How often a stream sends a cursor while nothing changes, in milliseconds: this ensures one every
-/// ten seconds, however long the answer takes.
+/// The interval at which an idle stream sends a cursor. It leaves a margin below the documented ten
+/// seconds.
 const HEARTBEAT_MS: u64 = 9_000;
-/// The format version that brought cursors of changes.
+/// The format version that introduced change feed cursors.
 const FIRST_FORMAT: u32 = 4;
-/// The scope of a cursor of changes.
+/// Included in the cursor's checksum to distinguish change feed cursors from other cursors.
 const WORDS: &[&[u8]] = &[b"changes"];
 
-/// What a client reads.
+/// One client's position and settings for reading a table's change feed.
 struct Reader {
     table: Arc<Table>,
-    /// The history that it reads, if it wants every change.
+    /// The table's history settings, if the client requested every change.
     history: Option<History>,
     ask: ChangesAsk,
     share: Share,
 }
 
-/// What a client is told at one time.
+/// One page of changes and the cursor at which to resume.
 struct Told {
     changes: Vec<Recorded>,
     cursor: Cursor,
 }
 
 impl Endpoint {
-    /// Lists the items of a table that changed.
+    /// Reads a table's change feed.
     pub const CHANGES: Self = Endpoint {
         methods: READ,
         about: About::Items,
@@ -151,7 +154,7 @@ impl Endpoint {
     };
 }
 
-/// Answers the request.
+/// Handles a change feed request, as a long poll or an NDJSON stream.
 async fn handle(
     service: &Arc<Node>,
     gate: &Arc<Gate>,
@@ -166,11 +169,11 @@ async fn handle(
     let reader = Reader::new(service, table, parts, streams, share);
     let reader = reader.map_err(|problem| unless_early(service, problem))?;
     reader.share.admit(service, usage::READ)?;
-    // A request that waits holds no data, so it only needs to pass the gate's check.
+    // Check for overload, but do not keep the permit: a waiting long poll holds no data.
     drop(gate.enter()?);
     let told = reader.next(service).await?;
     let standing = caller.standing(&reader.table.name, None);
-    // The wait may have taken a minute.
+    // Recheck authorization, because the long poll may have taken a minute.
     standing.check(service)?;
     let body = if streams {
         let (lines, sent) = mpsc::channel(1);
@@ -210,7 +213,7 @@ impl Reader {
                 "limit is 0, and a stream sends items; leave it out, or ask for application/json",
             ));
         }
-        // A stream begins at once, with its present cursor.
+        // A stream sends its initial cursor immediately.
         let wait_ms = if streams { 0 } else { wait_ms(&query)? };
         let ask = ChangesAsk {
             table: table.id,
@@ -227,7 +230,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Asks the node for what follows the reader's place.
+    /// Fetches the next page of changes after the reader's position.
     async fn next(&self, service: &Node) -> Result<Told, Refusal> {
         let ask = self.ask.clone();
         let Some(history) = self.history else {
@@ -261,19 +264,21 @@ impl Reader {
         work(Scope { table: self.table.id, words: shelf.as_ref().map_or(WORDS, |words| words) })
     }
 
-    /// Writes a place as a cursor.
+    /// Encodes a feed position as an opaque cursor.
     fn write(&self, place: &Cursor) -> String {
-        // The first byte is the version of the format. The reader may send its next request to a node
-        // of an older release.
+        // Use the oldest possible format, named in the first byte, because the next request may go
+        // to a node with an older release.
         let (version, place) = format::encode_oldest(place, FIRST_FORMAT);
         let mut bytes = vec![version as u8];
         bytes.extend(place);
-        // Records end as their table said when they were written, whatever it says later.
+        // Include the current retention period: history records expire by the setting in effect
+        // when they were written.
         bytes.extend(self.history.iter().flat_map(|history| history.for_us.to_be_bytes()));
         self.with_scope(|scope| scope.seal(bytes))
     }
 
-    /// Reads a cursor of these changes. Of a history, no more is relied on than was kept when it was made.
+    /// Decodes and validates a cursor. For a history, caps the assumed retention at its value when
+    /// the cursor was issued.
     fn read(&mut self, partitions: u32, cursor: &str) -> Result<Cursor, Problem> {
         let mut place = || -> Option<Cursor> {
             let bytes = self.with_scope(|scope| scope.open(cursor))?;
@@ -290,7 +295,8 @@ impl Reader {
     }
 }
 
-/// The table's history if `every` change is wanted, or the refusal of a table that keeps too little.
+/// Returns the table's history settings if `every` is set, and otherwise `None`. Fails if the table
+/// does not retain the requested kind of changes.
 fn kept(table: &Table, every: bool) -> Result<Option<History>, Problem> {
     let history = derivations::history(table).filter(|_| every);
     let (what, flag) = match (every, table.definition.is_strict()) {
@@ -310,7 +316,7 @@ fn kept(table: &Table, every: bool) -> Result<Option<History>, Problem> {
     Err(Problem::new(Code::NoChangesKept, why))
 }
 
-/// The most items that the client wants.
+/// Parses the `limit` parameter. Returns `None` if it is absent.
 fn limit(query: &Query) -> Result<Option<u32>, Problem> {
     let Some(text) = query.get("limit").filter(|text| !text.is_empty()) else {
         return Ok(None);
@@ -324,7 +330,7 @@ fn limit(query: &Query) -> Result<Option<u32>, Problem> {
     })
 }
 
-/// How long the client waits for a change, in milliseconds.
+/// Parses the `wait` parameter, the long-poll duration in milliseconds. Defaults to 0.
 pub fn wait_ms(query: &Query) -> Result<u64, Problem> {
     let Some(text) = query.get("wait").filter(|text| !text.is_empty()) else {
         return Ok(0);
@@ -338,8 +344,8 @@ pub fn wait_ms(query: &Query) -> Result<u64, Problem> {
     })
 }
 
-/// Sends changes until the client has gone or they are not available: the last line has the cursor
-/// from which to go on.
+/// Streams changes until the client disconnects or a read fails. The last line contains the cursor
+/// at which to resume.
 async fn stream(client: Stream, mut reader: Reader, mut told: Told) {
     loop {
         let lines = paged::lines(reader.items(&told), reader.write(&told.cursor));
@@ -348,7 +354,7 @@ async fn stream(client: Stream, mut reader: Reader, mut told: Told) {
         }
         reader.ask.begin = Begin::After(told.cursor);
         reader.ask.wait_ms = HEARTBEAT_MS;
-        // A request that waits holds no data, so it only needs to pass the gate's check.
+        // Wait for admission, but do not keep the permit: a waiting long poll holds no data.
         if client.admitted().await.is_none() {
             return;
         }

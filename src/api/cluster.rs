@@ -1,7 +1,7 @@
-//! `/v1/cluster`: the cluster, as this node sees it.
+//! `/v1/cluster`: cluster status and membership operations.
 //!
-//! `strays` counts the items that the answering node holds and does not own; `transfers` says how
-//! far each transfer has come that fills it, and from which node.
+//! In the status, `strays` is the number of misplaced items, which the responding node stores but
+//! is not a primary for. `transfers` gives the source and progress of each inbound data transfer.
 
 mod recover;
 mod strict;
@@ -22,11 +22,11 @@ use crate::protocol::access::Action;
 use crate::protocol::membership::RemoveRefused;
 use crate::protocol::message::Refusal;
 
-/// How many tables a warning names before it only counts them.
+/// Maximum number of tables named in a warning. The rest are only counted.
 const LISTED_TABLES: usize = 8;
 
 impl Endpoint {
-    /// The cluster as this node sees it.
+    /// Returns the cluster status as seen by this node.
     pub const CLUSTER: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -136,7 +136,7 @@ impl Endpoint {
     };
 }
 
-/// `GET /v1/cluster`.
+/// Handles `GET /v1/cluster`.
 async fn show(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let strict = service.strict_view().await;
@@ -187,7 +187,7 @@ fn member(member: &MemberView) -> Value {
 }
 
 impl Endpoint {
-    /// Lets this node leave the cluster.
+    /// Decommissions this node.
     pub const LEAVE: Self = Endpoint {
         methods: "POST",
         about: About::Cluster,
@@ -229,11 +229,11 @@ impl Endpoint {
     };
 }
 
-/// `POST /v1/cluster/leave`: this node begins to leave. The answer means that the decision is
-/// durable, not that the node has left.
+/// Handles `POST /v1/cluster/leave`. A 202 response means that decommissioning has durably started,
+/// not that it has finished.
 async fn leave(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
-    // The warnings are made before this node counts as one that leaves.
+    // Compute the warnings before this node's status changes to leaving.
     let warnings = warnings_of_leaving(service);
     service.leave().await?;
     let what = format!("members: {} leaves", service.name());
@@ -246,7 +246,7 @@ async fn leave(service: &Node, call: &Call<'_>) -> Answer {
 }
 
 impl Endpoint {
-    /// Whether clients are sent to other nodes.
+    /// Starts or stops draining client traffic from this node.
     pub const DRAIN: Self = Endpoint {
         methods: "POST, DELETE",
         about: About::Cluster,
@@ -284,8 +284,8 @@ impl Endpoint {
     };
 }
 
-/// `POST /v1/cluster/drain`: clients should use other nodes, while this one serves those that still
-/// come. A DELETE takes this back, and so does a restart.
+/// Handles `/v1/cluster/drain`. POST directs clients to other nodes, while this node still serves
+/// any requests that arrive. DELETE or a restart ends the drain.
 fn drain(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let begins = call.parts.method == Method::POST;
@@ -297,7 +297,7 @@ fn drain(service: &Node, call: &Call<'_>) -> Answer {
     Ok(super::json(StatusCode::OK, &document))
 }
 
-/// Warns of tables that want more nodes than will be left.
+/// Returns warnings for tables whose N or W exceeds the number of remaining nodes.
 fn warnings_of_leaving(service: &Node) -> Vec<String> {
     let view = service.cluster_view();
     let stays = |member: &&MemberView| {
@@ -312,7 +312,7 @@ fn warnings_of_leaving(service: &Node) -> Vec<String> {
         if n as usize > staying {
             short.push(name);
         }
-        // The copies of strict tables become as many as there are nodes.
+        // Strict tables stay writable, because their Raft groups shrink to the number of nodes.
         let is_short = table.definition.w.resolve(n).unwrap_or(n) as usize > staying;
         if is_short && !table.definition.is_strict() {
             refused.push(name);
@@ -344,7 +344,7 @@ fn warnings_of_leaving(service: &Node) -> Vec<String> {
 }
 
 impl Endpoint {
-    /// A member of the cluster.
+    /// Removes a dead member from the cluster.
     pub const MEMBER: Self = Endpoint {
         methods: "DELETE",
         about: About::Cluster,
@@ -379,7 +379,7 @@ impl Endpoint {
     };
 }
 
-/// `DELETE /v1/cluster/members/{node}`: removes a dead member, at once.
+/// Handles `DELETE /v1/cluster/members/{node}`, which removes a dead member immediately.
 async fn remove(service: &Node, member: &str, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let no_such = || Problem::from(AdminError::Remove(RemoveRefused::Unknown));
@@ -391,8 +391,8 @@ async fn remove(service: &Node, member: &str, call: &Call<'_>) -> Answer {
 }
 
 impl Endpoint {
-    /// Which nodes own which partitions. A client that may send an item may also know to which
-    /// node.
+    /// Returns the assignment of partitions to nodes. Any authenticated client may read it, to
+    /// route its requests.
     pub const RING: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -452,8 +452,8 @@ impl Endpoint {
     };
 }
 
-/// `GET /v1/cluster/ring`: which nodes own which partitions, so that a client can send a request to
-/// an owner of its item, and no node has to forward it.
+/// Handles `GET /v1/cluster/ring`. Clients use the ring to send requests directly to a primary and
+/// avoid a forwarding hop.
 fn whole_ring(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let view = service.owners_view().ok_or_else(no_layout)?;
@@ -478,7 +478,7 @@ fn no_layout() -> Problem {
 }
 
 impl Endpoint {
-    /// Which nodes hold an item.
+    /// Returns the preference list of an item.
     pub const PLACEMENT: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -526,8 +526,8 @@ impl Endpoint {
     };
 }
 
-/// `GET /v1/cluster/ring/{table}/{partition_key}`: which nodes hold an item. The item need not
-/// exist.
+/// Handles `GET /v1/cluster/ring/{table}/{partition_key}`, which lists the nodes responsible for a
+/// key. The item need not exist.
 fn ring(service: &Node, table: &str, partition_key: &str, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let table = path::name(table)?

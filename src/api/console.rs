@@ -1,9 +1,8 @@
-//! `/console`: a page for people, and its files.
+//! `/console`: serves the static files of the web console.
 //!
-//! Promises: all files are in the program, and the page loads nothing from any other site. Browsers
-//! are told to run and show only these files, not to put them into a frame, and to send requests to
-//! this node alone. Like `/readyz`, the files need no key: they hold no data. The page gets its
-//! data through the API, with the key that the person types in.
+//! Guarantees: all files are embedded in the binary. The Content Security Policy allows only these
+//! files and requests to this node, and forbids framing. The files contain no data, so they need no
+//! access key. The console fetches data through the API, with a key that the user enters.
 
 use std::future::ready;
 use std::sync::LazyLock;
@@ -24,7 +23,7 @@ use super::problem::{Code, Problem};
 use super::query::Query;
 use super::{Answer, Body, Call};
 
-/// Allows only these files, and requests to this node.
+/// The Content Security Policy: allows only the console's own files and requests to this node.
 const POLICY: HeaderValue = HeaderValue::from_static(
     "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; \
      img-src 'self' data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'",
@@ -33,14 +32,14 @@ const NO_REFERRER: HeaderValue = HeaderValue::from_static("no-referrer");
 const OPENER_POLICY: HeaderName = HeaderName::from_static("cross-origin-opener-policy");
 const SAME_ORIGIN: HeaderValue = HeaderValue::from_static("same-origin");
 
-/// The file at `/console` itself.
+/// The file served at `/console`.
 const PAGE: &str = "index.html";
 
-/// A file with its headers.
+/// An embedded console file and its ETag.
 struct File {
     name: &'static str,
     bytes: &'static [u8],
-    /// Depends on the bytes, so that browsers notice a new release.
+    /// A content hash, so that browsers reload the file after an upgrade.
     tag: HeaderValue,
 }
 
@@ -100,7 +99,7 @@ impl File {
         })
     }
 
-    /// Whether the browser already has these bytes.
+    /// Returns true if the request's `If-None-Match` header contains this file's ETag.
     fn is_known(&self, request: &HeaderMap) -> bool {
         let known = request.get_all(IF_NONE_MATCH).iter();
         known
@@ -111,7 +110,7 @@ impl File {
 }
 
 impl Endpoint {
-    /// The page for people, and its files.
+    /// Serves the web console and its static files.
     pub const CONSOLE: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -155,12 +154,12 @@ impl Endpoint {
     };
 }
 
-/// Answers with the page or one of its files; without a name, with the page.
+/// Serves the named console file, or the index page if `file` is `None`.
 fn handle(file: Option<&str>, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     if file == Some("") {
-        // The page's links are relative to `/console`, so that they also work behind a proxy's
-        // prefix.
+        // Redirect `/console/` to `/console`. The page uses relative links, so that it works behind
+        // a proxy's path prefix.
         let mut response = Response::new(Body::default());
         *response.status_mut() = StatusCode::PERMANENT_REDIRECT;
         let fields = response.headers_mut();
@@ -248,7 +247,8 @@ mod tests {
         }
     }
 
-    /// A breach of the page's policy would only show in a browser.
+    /// Checks the sources, because a Content Security Policy violation would otherwise show only in
+    /// a browser.
     #[test]
     fn the_page_has_nothing_inline_and_names_no_other_site() {
         for file in FILES.iter() {

@@ -1,13 +1,13 @@
-//! `/v1/tables/{table}/copies`: the stored items with all their siblings, for backups and restores;
-//! see [`copies`] for the form.
+//! `/v1/tables/{table}/copies`: reads and writes raw items with all their siblings, for backup and
+//! restore. See [`backup_stream`] for the encoding.
 //!
-//! A GET returns a page, with `states=true` only of states, or with `sums=true` the checksums of
-//! whole partitions. A POST names buckets of a partition, and gets a page of their items, or it
-//! names items (`named.rs`). A PUT stores the items in its body, in a table that is being filled.
-//! Promises: a page is what a majority of the owners agree on, or as many as `r` says; reading goes at
-//! the pace of background work, unless the request says that clients wait for it; a PUT may be
-//! repeated. A table's limits are for its clients: backups and restores do not
-//! use them up ([`Share::of_upkeep`]).
+//! GET returns a page of items, only their state hashes (`states=true`), or partition checksums
+//! (`sums=true`). POST reads the buckets or keys listed in its body. PUT stores items in a table
+//! that is being restored.
+//!
+//! Guarantees: pages are read from a majority of the primaries, unless `r` overrides that. Reads
+//! are throttled as background work, unless `background=false`. PUT is idempotent. Backups and
+//! restores do not count against a table's rate limits ([`RateLimitScope::for_background_work`]).
 
 mod named;
 
@@ -42,20 +42,20 @@ use crate::protocol::message::{Ask, ItemRequest, Response as NodeResponse};
 use crate::protocol::restored::restored;
 use crate::protocol::scan::{Buckets, KeyRange};
 
-/// The most items of a page of states, or of a request.
+/// Maximum number of items in a page of state hashes or in a request body.
 const MAX_ITEMS: u32 = 10_000;
-/// The most items of a page with values: such a page takes a millisecond or two.
+/// Maximum number of items in a page with values, which then takes one or two milliseconds.
 const MAX_WHOLE_ITEMS: u32 = 512;
-/// After how many items other tasks get their turn on this thread.
+/// The number of items encoded before yielding to other tasks.
 const AT_A_STRETCH: usize = 32;
-/// The longest body, in bytes: the largest message between nodes fits.
+/// Maximum request body size, equal to the largest peer message.
 const MAX_BYTES: u64 = MAX_FRAME_BYTES as u64;
-/// How many items are stored at a time: they share their commits. A hundred at once would hold up
-/// clients for tens of milliseconds.
+/// The number of items restored concurrently, which share commits. A hundred would delay client
+/// requests by tens of milliseconds.
 const TOGETHER: usize = 20;
 
 impl Endpoint {
-    /// Items as backups and restores handle them.
+    /// Reads and writes raw items for backup and restore.
     pub const COPIES: Self = Endpoint {
         methods: "GET, POST, PUT",
         about: About::Items,
@@ -64,7 +64,8 @@ impl Endpoint {
             if asked.is(&Method::PUT) {
                 return stores();
             }
-            // A restore checks the items that it has stored; `page` shows it no more than that.
+            // A restore may verify its items without read permission. `read_page` then returns only
+            // state hashes.
             asked.may(Action::Read).or_else(|lacking| stores().map_err(|_| lacking))
         }),
         metric: "copies",
@@ -173,7 +174,7 @@ impl Endpoint {
     };
 }
 
-/// Answers the request.
+/// Dispatches a backup or restore request by HTTP method.
 async fn handle(service: &Node, table: &str, call: &mut Call<'_>, pass: &mut Pass<'_>) -> Answer {
     let name = path::name(table)?.unwrap_or_default();
     let table = service.tables().get(&*name).cloned();
@@ -186,15 +187,15 @@ async fn handle(service: &Node, table: &str, call: &mut Call<'_>, pass: &mut Pas
     }
 }
 
-/// The parameters of a page.
+/// The query parameters allowed when reading a page.
 const OF_PAGE: [&str; 8] =
     ["segment", "cursor", "states", "sums", "r", "quorum", "timeout_ms", BACKGROUND];
-/// The parameters of a PUT.
+/// The query parameters allowed when restoring items.
 const OF_STORE: [&str; 6] = ["r", "w", "quorum", "timeout_ms", "run", BACKGROUND];
-/// Says whether the requests of clients go first.
+/// The query parameter that gives client traffic priority over this request.
 const BACKGROUND: &str = "background";
 
-/// Whether the requests of clients go before this one: unless it says otherwise.
+/// Parses the `background` parameter, which defaults to true.
 fn is_in_background(query: &Query) -> Result<bool, Problem> {
     match query.get(BACKGROUND) {
         None => Ok(true),
@@ -259,7 +260,7 @@ async fn page(
     Ok(answer(document))
 }
 
-/// A page in the form of copies, with its cursor at the end.
+/// Encodes a page in the backup format, followed by the next page's cursor.
 async fn write(page: Page, brief: bool, scope: &Scope<'_>) -> Vec<u8> {
     let mut document = Vec::new();
     for (place, item) in page.items.into_iter().enumerate() {
@@ -278,7 +279,7 @@ async fn write(page: Page, brief: bool, scope: &Scope<'_>) -> Vec<u8> {
     document
 }
 
-/// Reads the items that the body names, or those of the buckets that it names.
+/// Reads the keys or buckets listed in the request body.
 async fn some(
     service: &Node,
     table: &Arc<Table>,
@@ -302,7 +303,7 @@ async fn some(
     page(service, table, call, pass, Some(buckets)).await
 }
 
-/// Returns the checksums of those partitions whose owners agree, as far as this node can ask them.
+/// Returns the checksums of the given partitions, omitting those for which the quorum read fails.
 async fn sums(
     service: &Node,
     table: &Table,
@@ -311,8 +312,8 @@ async fn sums(
 ) -> Answer {
     let mut document = Vec::new();
     if table.definition.is_strict() {
-        // The leader of a partition knows its items, and nobody adds them up. A backup learns the
-        // table's id from this.
+        // Strict tables have no partition checksums, so report them as unknown. The backup still
+        // needs these records for the table id.
         for partition in partitions {
             let sums = Sums { sums: vec![Sum::default()], unsure: BTreeSet::from([0]) };
             let sums = PartitionSums::new(table.id, partition, sums);
@@ -337,7 +338,7 @@ async fn sums(
     Ok(answer(document))
 }
 
-/// Refuses items of a run that another one has taken over from.
+/// Rejects writes from a restore that a newer restore has superseded.
 fn check_run(query: &Query, table: &Table, run: &str) -> Result<(), Problem> {
     match query.get("run") {
         Some(asked) if *asked != *run => Err(Problem::new(
@@ -348,7 +349,7 @@ fn check_run(query: &Query, table: &Table, run: &str) -> Result<(), Problem> {
     }
 }
 
-/// Stores the items in the body.
+/// Stores the items in the request body in a table that is being restored.
 async fn store(
     service: &Node,
     table: &Arc<Table>,
@@ -375,8 +376,8 @@ async fn store(
         Piece::Item(key, _, set) => Some((key, set)),
         _ => None,
     });
-    // All items are admitted at once: if a request were refused halfway, the restore would have to
-    // send everything again.
+    // Charge the rate limit for all items up front, because a rejection halfway would force the
+    // client to resend everything.
     let mut used = Usage::default();
     for (_, set) in items.clone() {
         used.add(usage::of_write(set.room_bytes()));
@@ -415,7 +416,7 @@ async fn store(
     Ok(response)
 }
 
-/// The quorum of a request. A strict table has its own.
+/// Parses the request's quorum parameters according to the table's consistency mode.
 fn quorum(query: &Query, table: &Table) -> Result<Quorum, Problem> {
     match table.definition.is_strict() {
         true => strict::quorum_of_upkeep(query, &table.definition),
@@ -428,7 +429,7 @@ fn unexpected(told: &NodeResponse) -> Problem {
     Problem::new(Code::StorageFailed, "the node cannot say what became of it")
 }
 
-/// The parts of a body.
+/// Reads the request body and decodes its backup records.
 async fn body(call: &mut Call<'_>, pass: &mut Pass<'_>) -> Result<Vec<Piece>, Problem> {
     headers::require_content_type(&call.parts.headers, &[MEDIA_TYPE])?;
     pass.admit_body(call.body.expected_bytes(MAX_BYTES))?;
@@ -448,7 +449,7 @@ async fn body(call: &mut Call<'_>, pass: &mut Pass<'_>) -> Result<Vec<Piece>, Pr
     Ok(pieces)
 }
 
-/// Sends this request for an item. `key` has no table id yet.
+/// Builds the node request for one item, adding the table id to `key`.
 fn request(
     service: &Node,
     table: &Table,

@@ -1,8 +1,8 @@
-//! Cursors: opaque texts that say where a list goes on.
+//! Opaque pagination cursors.
 //!
-//! Promises: a cursor is valid at any node and forever, but only for its own list; for any other it
-//! is refused. It holds no secret: a checksum detects accidental changes, and a client that changes
-//! a cursor on purpose gets no more than the list would have shown.
+//! Guarantees: a cursor is valid on any node and never expires, but only for the query that
+//! produced it. Cursors are not secret: a checksum detects accidental changes, and a forged cursor
+//! reveals nothing that the query would not return anyway.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -12,12 +12,11 @@ use super::problem::{Code, Problem};
 use crate::protocol::effect::Place;
 use crate::protocol::id::{ItemKey, Partition, TableId};
 
-/// The first byte, by which later releases can tell their own cursors from these.
+/// The first byte of a cursor, which lets later releases change the format.
 const FORMAT: u8 = 1;
 const SUM_BYTES: usize = 8;
 
-/// Identifies a list, since a cursor is only valid for one: by the table, a word, and what follows
-/// it.
+/// The table and query parameters to which a cursor is bound.
 #[derive(Clone, Copy)]
 pub struct Scope<'a> {
     pub table: TableId,
@@ -25,7 +24,7 @@ pub struct Scope<'a> {
 }
 
 impl Scope<'_> {
-    /// A checksum that differs for other lists, and for a changed cursor.
+    /// Computes a checksum over the scope and the cursor's payload.
     fn sum(&self, place: &[u8]) -> [u8; SUM_BYTES] {
         let mut hash = Sha256::new_with_prefix(b"kinfold cursor");
         hash.update(self.table.0.to_be_bytes());
@@ -38,29 +37,30 @@ impl Scope<'_> {
         sum
     }
 
-    /// The cursor of a place in this list.
+    /// Encodes a scan position as a cursor.
     pub fn write(&self, place: &Place) -> String {
         let mut bytes = vec![FORMAT];
         bytes.extend(place.partition.0.to_be_bytes());
         if let Some(key) = &place.after {
-            // The cursor's scope has the table.
+            // Omit the table id, which the scope supplies.
             bytes.extend(&key.as_bytes()[size_of::<TableId>()..]);
         }
         self.seal(bytes)
     }
 
-    /// Makes a cursor of these bytes.
+    /// Appends the checksum to `bytes` and encodes them as a cursor.
     pub fn seal(&self, mut bytes: Vec<u8>) -> String {
         bytes.extend(self.sum(&bytes));
         URL_SAFE_NO_PAD.encode(bytes)
     }
 
-    /// Reads a cursor of this list.
+    /// Decodes a cursor into a scan position. Fails if it is corrupt or belongs to another query.
     pub fn read(&self, cursor: &str) -> Result<Place, Problem> {
         self.place(cursor).ok_or_else(invalid)
     }
 
-    /// The bytes of a cursor, if it belongs to this list.
+    /// Returns a cursor's payload, or `None` if it is malformed or its checksum does not match this
+    /// scope.
     pub fn open(&self, cursor: &str) -> Option<Vec<u8>> {
         let mut bytes = URL_SAFE_NO_PAD.decode(cursor).ok()?;
         let (place, sum) = bytes.split_last_chunk::<SUM_BYTES>()?;
@@ -85,7 +85,7 @@ impl Scope<'_> {
     }
 }
 
-/// The error for a cursor that does not belong to the list.
+/// Builds the error for a cursor that does not belong to the query.
 pub fn invalid() -> Problem {
     Problem::new(
         Code::InvalidCursor,
@@ -94,7 +94,7 @@ pub fn invalid() -> Problem {
     )
 }
 
-/// The same for a cursor of a table's changes.
+/// Builds the error for a cursor that does not belong to the table's change feed.
 pub fn invalid_of_changes() -> Problem {
     Problem::new(
         Code::InvalidCursor,

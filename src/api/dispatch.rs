@@ -1,5 +1,5 @@
-//! Hands each request to its handler. Requests for items pass the gate first, and the gate counts
-//! the bytes of their answers until those have left.
+//! Dispatches requests to their handlers. Item requests first pass the concurrency limiter, which
+//! also counts their response bytes until they are sent.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ use crate::sent::Sent;
 use crate::{Api, Body, Call, items, lists, taking};
 
 impl Endpoint {
-    /// Peers' requests. This endpoint is not in the published description.
+    /// The peer connection upgrade. This endpoint is not in the OpenAPI document.
     pub const PEER: Self = Endpoint {
         methods: "GET",
         about: About::Life,
@@ -33,7 +33,7 @@ impl Endpoint {
 }
 
 impl Api {
-    /// Answers any request that is not for an item.
+    /// Calls the handler of the matched route, or returns 404 if there is none.
     pub(crate) async fn answer(
         &self,
         found: Option<(&'static Endpoint, Segments<'_>)>,
@@ -78,7 +78,8 @@ impl Api {
         })
     }
 
-    /// The gate of a list. A list that reads a table in the background takes no room from clients.
+    /// Returns the limiter for a scan. Background scans have their own, so that they do not take
+    /// permits from clients.
     pub(crate) fn gate_of_list(&self, parts: &Parts) -> &Arc<Gate> {
         match lists::is_upkeep(parts.uri.query()) {
             true => &self.upkeep,
@@ -86,8 +87,8 @@ impl Api {
         }
     }
 
-    /// Answers a request for an item. `captured` are the segments that [`Endpoint::find`] returned,
-    /// and `kind` is how the request is counted.
+    /// Handles an item request. `path_params` come from [`Endpoint::find`], and `kind` is the
+    /// metrics label, which the handler may refine.
     pub(crate) async fn answer_item(
         &self,
         captured: &[&str],
@@ -135,7 +136,7 @@ impl Api {
                 call.parts,
                 call.caller,
             );
-            // This is boxed, like everything that is no request for a single item.
+            // Box the scan's future to keep the future of single-item requests small.
             return Box::pin(list).await;
         }
         let writes = !matches!(call.parts.method, Method::GET | Method::HEAD);
@@ -152,8 +153,8 @@ impl Api {
     }
 }
 
-/// Counts an answer's bytes until they have left. The answer of a heavy item keeps the item's room
-/// as long.
+/// Counts a response's bytes against the memory limit until they are sent. A large item's
+/// reservation is held equally long.
 pub(crate) async fn hold(gate: &Gate, answer: Response<Body>, room: Room) -> Response<Body> {
     let (parts, body) = answer.into_parts();
     let bytes = match body.collect().await {
@@ -163,7 +164,7 @@ pub(crate) async fn hold(gate: &Gate, answer: Response<Body>, room: Room) -> Res
     Response::from_parts(parts, Full::new(gate.hold_in(bytes, room)))
 }
 
-/// Whether an answer's bytes are counted until they have left.
+/// Returns true if a response is large enough to count against the memory limit.
 fn is_counted(answer: &Response<Body>) -> bool {
     answer.body().size_hint().exact().is_none_or(Gate::counts)
 }

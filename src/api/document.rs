@@ -1,4 +1,4 @@
-//! JSON in requests, as people, editors and spreadsheets save it; see [`crate::text`].
+//! Decodes JSON request bodies, tolerating byte-order marks and UTF-16. See [`crate::text`].
 
 use std::borrow::Cow;
 
@@ -8,12 +8,12 @@ use super::problem::Problem;
 use super::{Call, headers};
 use crate::text;
 
-/// The document without a byte-order mark, as UTF-8.
+/// Converts a body to UTF-8 and strips its byte-order mark.
 pub fn as_utf8(body: &[u8]) -> Result<Cow<'_, [u8]>, Problem> {
     text::as_utf8(body).map_err(Problem::bad_request)
 }
 
-/// The document as text: JSON has no other encoding.
+/// Decodes a body as a string. Fails with 400 if it is not valid UTF-8.
 pub fn as_text(body: &[u8]) -> Result<Cow<'_, str>, Problem> {
     let not_utf8 = |valid: usize| {
         Problem::bad_request(format_args!(
@@ -30,8 +30,7 @@ pub fn as_text(body: &[u8]) -> Result<Cow<'_, str>, Problem> {
     }
 }
 
-/// The JSON object in a body of at most `limit_bytes`. Duplicate keys are not detected: the last
-/// one counts, as usual.
+/// Reads a body of at most `limit_bytes` as a JSON object. For duplicate keys, the last one wins.
 pub async fn object(
     call: &mut Call<'_>,
     limit_bytes: u64,
@@ -45,8 +44,8 @@ pub async fn object(
     }
 }
 
-/// Removes the byte-order mark of an operation, if it has one and is JSON. The module decides what
-/// other bytes mean.
+/// Strips the byte-order mark from a JSON operation. Returns `None` if there is none or the body is
+/// not JSON; the module then gets the original bytes.
 pub fn unmarked_operation(body: &[u8]) -> Option<Vec<u8>> {
     let text = text::is_marked(body).then(|| text::as_utf8(body).ok())??;
     let is_json = serde_json::from_slice::<IgnoredAny>(&text).is_ok();

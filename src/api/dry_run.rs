@@ -1,10 +1,11 @@
-//! `POST /v1/tables/{table}/dry-run`: shows what a module would make of a table's items.
+//! `POST /v1/tables/{table}/dry-run`: runs a candidate module on a table's items without changing
+//! them.
 //!
-//! The request names the candidate (`{"reconciler"}`, `{"digest"}`), or its body is the module
-//! itself (`application/wasm`), which is then not stored. The answer is one JSON document at the
-//! end. With `Accept: application/x-ndjson` there are lines before that, `{"event":"progress",…}`,
-//! and a last one, `{"event":"report",…}` or `{"event":"error",…}`. A fault in the request is
-//! answered by the status, before the first line.
+//! The body names the candidate (`{"reconciler"}`, `{"digest"}`) or is the module itself
+//! (`application/wasm`), which is not stored. The response is a JSON report. With `Accept:
+//! application/x-ndjson`, it is a stream of `{"event":"progress",…}` lines followed by
+//! `{"event":"report",…}` or `{"event":"error",…}`. An invalid request gets an error status before
+//! streaming starts.
 
 mod endpoint;
 
@@ -41,14 +42,14 @@ use crate::protocol::id::{ItemKey, NodeId};
 use crate::protocol::message::Refusal;
 use crate::reconcile::wasm::limit_named;
 
-/// The longest body that is JSON, in bytes.
+/// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
-/// The shortest time between two progress lines: as fast as a person can follow.
+/// Minimum interval between progress events, about as fast as a person can follow.
 const PROGRESS_EVERY: Duration = Duration::from_millis(100);
 
 const WASM: &str = "application/wasm";
 
-/// Answers the request.
+/// Handles a dry run request, returning a JSON report or an NDJSON progress stream.
 async fn handle(
     service: &Arc<Node>,
     table: &str,
@@ -80,7 +81,7 @@ async fn handle(
     Ok(response)
 }
 
-/// Reads the request.
+/// Parses the request into a dry run plan.
 async fn plan(
     service: &Node,
     table: Arc<Table>,
@@ -120,7 +121,7 @@ async fn plan(
     Ok(DryRunPlan { table, candidate, limit, examples: examples as usize })
 }
 
-/// The bounds of a number in a request.
+/// The name, default and maximum of a numeric request parameter.
 struct Bound {
     name: &'static str,
     means: &'static str,
@@ -153,7 +154,7 @@ impl Bound {
     }
 }
 
-/// The module that a body names, the limit, and how many examples the client wants.
+/// Parses a JSON body into the candidate module, the item limit and the number of examples.
 fn named(
     catalog: &Catalog,
     mut body: Map<String, Value>,
@@ -191,7 +192,7 @@ fn named(
     Ok((Candidate::Known(info), limit, examples))
 }
 
-/// The result of a dry run; an error if the node stops.
+/// Unwraps a dry run's result. A closed channel means that the node is shutting down.
 fn finished<E>(report: Result<Result<Report, AdminError>, E>) -> Result<Report, Problem> {
     match report {
         Ok(report) => Ok(report?),
@@ -217,7 +218,7 @@ fn progress_line(progress: Progress, limit_hint: &str) -> Bytes {
     }))
 }
 
-/// Sends the progress until the dry run is done or the client has gone.
+/// Streams progress events and then the report. Stops early if the client disconnects.
 async fn tell(service: Arc<Node>, running: Running, lines: mpsc::Sender<Bytes>) {
     let Running { mut progress, mut report } = running;
     let done = loop {
@@ -241,7 +242,6 @@ async fn tell(service: Arc<Node>, running: Running, lines: mpsc::Sender<Bytes>) 
     }
 }
 
-// The JSON document of the report follows.
 
 fn spread(spread: Spread) -> Value {
     json!({ "p50": spread.p50, "p99": spread.p99, "max": spread.max })
@@ -255,7 +255,8 @@ fn costs(costs: &Costs) -> Value {
     })
 }
 
-/// A value that may have been cut: JSON text as JSON, everything else in base64.
+/// Converts a sample value for the report. Complete JSON is inlined; truncated or other values are
+/// base64-encoded.
 fn shown(value: &Shown, content_type: &str) -> Map<String, Value> {
     let is_cut = (value.bytes.len() as u64) < value.size_bytes;
     let (shown, is_base64) = if is_cut {
@@ -304,7 +305,7 @@ fn sibling(names: &explain::Names, sibling: &ShownSibling) -> Value {
     Value::Object(document)
 }
 
-/// An item's keys as text, as far as they are text, and the exact path of the item.
+/// Returns an item's keys as lossy UTF-8, and its exact URL path.
 fn item(table: &str, key: &ItemKey) -> Map<String, Value> {
     let (_, partition_key, sort_key) = key.parts();
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
@@ -330,7 +331,7 @@ fn example(table: &str, names: &explain::Names, one: &Example) -> Value {
     Value::Object(document)
 }
 
-/// The refusal of a change, with the results of its trial if there was one.
+/// Converts a rejected catalog change to an error response, attaching any dry run reports.
 pub(super) fn refused(service: &Node, error: AdminError) -> Problem {
     let trials: Option<Vec<Value>> = match &error {
         AdminError::WouldHarm { trials, .. } => {
@@ -345,7 +346,7 @@ pub(super) fn refused(service: &Node, error: AdminError) -> Problem {
     }
 }
 
-/// Notes that an operator should read before trusting the figures.
+/// Returns caveats about the dry run's coverage, for the operator.
 fn notes(report: &Report) -> Vec<String> {
     let mut notes = Vec::new();
     if report.is_sample {
@@ -383,7 +384,7 @@ fn notes(report: &Report) -> Vec<String> {
     notes
 }
 
-/// The module that the table has.
+/// Describes the table's current module. Returns `None` if it has none.
 fn present(table: &Table) -> Option<Value> {
     let module = table.module.as_ref()?;
     Some(json!({
@@ -393,7 +394,7 @@ fn present(table: &Table) -> Option<Value> {
     }))
 }
 
-/// The module that was tried.
+/// Describes the candidate module. Returns `None` if the report has none.
 fn candidate(report: &Report) -> Option<Value> {
     let candidate = report.candidate.as_ref()?;
     Some(json!({
@@ -408,7 +409,7 @@ fn candidate(report: &Report) -> Option<Value> {
     }))
 }
 
-/// Why the module failed, and how often.
+/// Lists the candidate's failure reasons with their counts.
 fn failures(tally: &Tally) -> Vec<Value> {
     let failures = tally.failures.iter().map(|(reason, failures)| {
         json!({
@@ -421,7 +422,7 @@ fn failures(tally: &Tally) -> Vec<Value> {
     failures.collect()
 }
 
-/// The report as JSON.
+/// Converts a dry run report to JSON.
 fn document(service: &Node, report: &Report) -> Value {
     let names = explain::Names::of_cluster(service);
     let tally = &report.tally;

@@ -1,5 +1,5 @@
-//! Where the DynamoDB API is reached. `src/dynamodb` answers; it stands on this crate, for its gate, keys and
-//! limits.
+//! Routes for the DynamoDB API. Its handler is injected, because the DynamoDB crate depends on this
+//! one for concurrency limits, authentication and rate limits.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,20 +14,23 @@ use super::problem::{Code, Problem};
 use super::room::Room;
 use super::{Api, Body, Call};
 
-/// What answers the requests of that API, errors included. A [`Kind`](crate::metrics::Kind) among the answer's
-/// extensions says how the request is counted.
+/// Handles DynamoDB API requests, including error responses. A
+/// [`SettingType`](crate::metrics::EndpointKind) in the response's extensions sets the metrics
+/// label.
 pub type DynamoDb = Arc<dyn for<'a> Fn(&'a Gate, &'a mut Call<'_>) -> Answering<'a> + Send + Sync>;
 
-/// The future of such an answer.
+/// The future returned by a [`DynamoDbHandler`].
 pub type Answering<'a> = Pin<Box<dyn Future<Output = Response<Body>> + Send + 'a>>;
 
-/// The path for clients that sign their requests, as those of DynamoDB do.
+/// The path for DynamoDB clients, which sign their requests.
 pub const SIGNED_PATH: &str = "/";
-/// The path for the same requests with a key of kinfold, as the commands and the console send them.
+/// The path for DynamoDB requests authenticated with a bearer token, used by the CLI and the
+/// console.
 pub const KEYED_PATH: &str = "/v1/dynamodb";
 
 impl Endpoint {
-    /// The DynamoDB API. Amazon publishes its description, and it has an answer of its own for other methods.
+    /// The DynamoDB API. It is documented by Amazon instead of in the OpenAPI document, and rejects
+    /// unsupported methods itself.
     pub const DYNAMODB: Self = Endpoint {
         methods: "GET, HEAD, POST, PUT, PATCH, DELETE, OPTIONS",
         about: About::Items,
@@ -47,7 +50,7 @@ fn answer<'a>(api: &'a Api, _: &'a [&'a str], call: &'a mut Call<'_>) -> Reply<'
 }
 
 impl Api {
-    /// Sets what answers the DynamoDB API.
+    /// Installs the handler for the DynamoDB API.
     pub fn with_dynamodb(mut self, dynamodb: DynamoDb) -> Self {
         self.dynamodb = Some(dynamodb);
         self

@@ -1,8 +1,7 @@
-//! Describes endpoints, and finds the one for a path.
+//! Endpoint definitions and request routing.
 //!
-//! Promises: the constant of an endpoint is in the file that answers its requests and has
-//! everything that other files need to know of it; `Endpoint::ALL` is the only list of them.
-//! Routing, `Allow`, rights, metrics and `openapi.json` use it.
+//! Each endpoint is a constant next to its handler, and `Endpoint::ALL` is the only list of them.
+//! Routing, the `Allow` header, authorization, metrics and `openapi.json` are all derived from it.
 
 use std::ops::Range;
 use std::pin::Pin;
@@ -16,63 +15,64 @@ use super::sent::Sent;
 use super::{Answer, Api, Call};
 use crate::metrics::Kind;
 
-/// One or more paths that are answered by the same code.
+/// A set of URL paths served by one handler.
 pub struct Endpoint {
-    /// Each path, with its description for [`openapi`](super::openapi) in the short form that is
-    /// explained there; empty if the path is not published.
+    /// Each path template with its OpenAPI definition, in the shorthand described in
+    /// [`openapi`](super::openapi). The definition is empty for undocumented paths.
     pub paths: &'static [(&'static str, &'static str)],
-    /// The methods of the paths, in the form of `Allow`.
+    /// The supported methods, formatted for the `Allow` header.
     pub methods: &'static str,
     pub about: About,
-    /// The right that a request needs.
+    /// The permission required to call this endpoint.
     pub right: Right,
-    /// The `kind` of its requests in `/metrics`; those for items are told apart by their method.
+    /// The `kind` label in `/metrics`. Item requests are labelled by method instead.
     pub metric: &'static str,
     pub handler: Handler,
 }
 
-/// The subject of an endpoint's requests.
+/// The category of an endpoint, which affects admission and logging.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum About {
-    /// Clients' items. Keys are refused until the node knows which ones are still valid.
+    /// Data requests. They are rejected until the node has synced its access keys.
     Items,
-    /// The cluster's settings and state, for operators.
+    /// Administrative requests for the cluster's settings and status.
     Cluster,
-    /// The node's own state. These requests are answered even on connections for which there is no
-    /// room, and their failures are not logged: monitors and peers ask all the time.
+    /// Health checks and peer connections. They are served even above the connection limit, and
+    /// their failures are not logged because they are polled constantly.
     Life,
 }
 
-/// How an endpoint's requests are answered.
+/// The handler to which an endpoint's requests are dispatched.
 pub enum Handler {
-    /// By `Api::answer_item`, for requests for items: most requests are of this kind, so they are
-    /// spared an allocation.
+    /// `Api::dispatch_item`. Item requests are the hot path, so they avoid a boxed future.
     Item,
-    /// By the transport, for peers, which take over the connection.
+    /// The peer transport, which takes over the connection.
     Peer,
-    /// By this function. It gets the path's segments from the first variable one to the last.
+    /// A handler function. It receives the path segments from the first parameter to the last.
     Call(for<'a> fn(&'a Api, &'a [&'a str], &'a mut Call<'_>) -> Reply<'a>),
 }
 
-/// The future of an answer.
+/// The boxed future returned by a handler function.
 pub type Reply<'a> = Pin<Box<dyn Future<Output = Result<Response<Sent>, Problem>> + Send + 'a>>;
 
-/// An answer whose body is sent as a whole.
+/// Adapts a handler that returns a fully buffered response.
 pub fn whole<'a>(answer: impl Future<Output = Answer> + Send + 'a) -> Reply<'a> {
     Box::pin(async { Ok(answer.await?.map(Sent::from)) })
 }
 
-/// The methods of endpoints that can only be read.
+/// The HTTP methods of read-only endpoints.
 pub const READ: &str = "GET, HEAD";
 
 impl Endpoint {
     const ITEM: &'static Self = &Self::ITEMS;
 
-    /// Finds the endpoint for a path. Returns it with the raw segments from the first variable one
-    /// to the last. Those of an item begin with its table and the word `items`.
+    /// Returns the endpoint for `path` and the raw segments from its first parameter to its last,
+    /// or `None` if no route matches. For an item, the segments start with the table name and
+    /// `items`.
     pub fn find(path: &str) -> Option<(&'static Self, Segments<'_>)> {
         let segments = path::segments(path);
-        // The meaning of an item's path depends on its table, see `items.rs`.
+        // The item handler parses the rest of the path, because its meaning depends on whether the
+        // table has sort keys.
         if let ["v1", "tables", _, "items", _, ..] = *segments {
             return Some((Self::ITEM, segments.at(2..segments.len())));
         }
@@ -83,17 +83,17 @@ impl Endpoint {
         })
     }
 
-    /// Whether requests are for single items.
+    /// Returns true for the single-item endpoint.
     pub fn is_item(&self) -> bool {
         matches!(self.handler, Handler::Item)
     }
 
-    /// Whether requests come from peers.
+    /// Returns true for the peer connection endpoint.
     pub fn is_peer(&self) -> bool {
         matches!(self.handler, Handler::Peer)
     }
 
-    /// How a request of this method is counted.
+    /// Returns the metrics label for a request with `method`.
     pub fn kind(&self, method: &Method) -> Kind {
         match (&self.handler, method) {
             (Handler::Item, &Method::GET) => Kind::Get,
@@ -105,8 +105,8 @@ impl Endpoint {
         }
     }
 
-    /// Refuses methods that the endpoint does not have. HEAD goes with GET: hyper leaves out the
-    /// body.
+    /// Fails with 405 if the endpoint does not support `method`. HEAD is handled as GET, and hyper
+    /// omits the body.
     pub fn require(&self, method: &Method) -> Result<(), Problem> {
         let allow = self.methods;
         if allow.split(", ").any(|allowed| allowed == method.as_str()) {
@@ -120,22 +120,23 @@ impl Endpoint {
     }
 }
 
-/// Whether a path may be that of an item, without a full parse. This is for early refusals;
-/// [`Endpoint::find`] decides.
+/// Cheaply checks whether `path` looks like an item path, for early load shedding.
+/// [`Endpoint::find`] is authoritative.
 pub fn is_item(path: &str) -> bool {
     path.strip_prefix("/v1/tables/")
         .and_then(|rest| rest.split_once('/'))
         .is_some_and(|(_, rest)| rest.starts_with("items/"))
 }
 
-/// If the path matches the template, the range from its first variable segment to its last.
+/// Matches `path` against a template. Returns the segment range from the first parameter to the
+/// last, or `None` on a mismatch.
 fn varying(template: &str, path: &[&str]) -> Option<Range<usize>> {
     let template = path::segments(template);
     let mut varying = path.len()..path.len();
     for (place, (expected, given)) in template.iter().zip(path).enumerate() {
         if expected.starts_with('{') {
-            // An empty key is accepted here and refused later with a reason, and `/console/` leads
-            // to the console. A name is never empty.
+            // Only two parameters may be empty: a partition key, which the handler rejects with a
+            // specific error, and the file in `/console/`, which redirects.
             if given.is_empty() && !matches!(*expected, "{partition_key}" | "{file}") {
                 return None;
             }

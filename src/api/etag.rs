@@ -1,7 +1,7 @@
-//! Entity tags, which are the same for a GET as in lists and batches.
+//! ETags, which are identical in GET, scan and batch responses.
 //!
-//! Promises: tags are strong: equal states, rendered by the same module in the same form, give
-//! equal bytes.
+//! Guarantees: ETags are strong. The same state, rendered by the same module in the same media
+//! type, always gives the same bytes.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderValue, IF_NONE_MATCH};
@@ -15,14 +15,14 @@ use crate::protocol::strict::request::Version;
 
 const HEX: &[u8; 16] = b"0123456789abcdef";
 
-/// A tag in its quotes, as in the header.
+/// An ETag, stored with its quotes as it appears in the header.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct EntityTag([u8; 2 + 2 * 16]);
 
 impl EntityTag {
-    /// The tag of a value that was read or folded.
+    /// Computes the ETag of a stored or merged value.
     pub fn of_value(table: &Table, value: &ValueResponse) -> Self {
-        // The module of a data type renders its view even when nothing was folded.
+        // A data type's view depends on its module even without a merge, so include the digest.
         let made_by = match &value.folded_by {
             Some((_, digest)) => Some(*digest),
             None => {
@@ -32,13 +32,13 @@ impl EntityTag {
         Self::new(&value.hash.0, made_by, "")
     }
 
-    /// The tag of unfolded siblings in this form.
+    /// Computes the ETag of unmerged siblings returned as `media_type`.
     pub fn of_siblings(set: &SiblingSet, form: &str) -> Self {
         Self::new(&set.hash().0, None, form)
     }
 
-    /// The tag of an item in a strict table: a hash of its key, so that the tag of another item
-    /// never counts for this one, and the version.
+    /// Computes the ETag of a strict item from its version and a hash of its key, so that it never
+    /// matches another item.
     pub fn of_version(key: &ItemKey, version: Version) -> Self {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&Sha256::digest(key.as_bytes())[..8]);
@@ -46,7 +46,8 @@ impl EntityTag {
         Self::of_bytes(&bytes)
     }
 
-    /// The version that this text names, if it is a tag of this item; with or without its quotes.
+    /// Extracts the item version from an ETag, quoted or not. Returns `None` if it is not an ETag
+    /// of this item.
     pub fn version_in(key: &ItemKey, text: &[u8]) -> Option<Version> {
         let unquoted = text.strip_prefix(b"\"").and_then(|text| text.strip_suffix(b"\""));
         let digits = unquoted.unwrap_or(text).get(16..)?;
@@ -76,18 +77,18 @@ impl EntityTag {
         EntityTag(text)
     }
 
-    /// The tag as text, with its quotes.
+    /// Returns the ETag as a string, including its quotes.
     pub fn as_str(&self) -> &str {
         std::str::from_utf8(&self.0).expect("hex digits in quotes are ASCII")
     }
 
-    /// The tag as a header.
+    /// Returns the ETag as a header value.
     pub fn header(&self) -> HeaderValue {
         HeaderValue::from_bytes(&self.0).expect("hex digits in quotes are visible ASCII")
     }
 
-    /// Whether `If-None-Match` has this tag (RFC 9110, section 13.1.2). The comparison is the weak
-    /// one: a cache may have weakened the tag.
+    /// Returns true if `If-None-Match` matches this ETag (RFC 9110, section 13.1.2). Uses weak
+    /// comparison, because a cache may have weakened the ETag.
     pub fn is_named_by(&self, request: &HeaderMap) -> bool {
         request
             .get_all(IF_NONE_MATCH)

@@ -1,8 +1,8 @@
-//! Reads the ends of items and keys, as people and programs write them: a span like `30d`, a time
-//! in RFC 3339, or `never`.
+//! Parses expiry times of items and access keys: a duration such as `30d`, an RFC 3339 timestamp,
+//! or `never`.
 //!
-//! Promises: a time in the past is refused, and so is one so far ahead that the client must have
-//! confused milliseconds with seconds, and a number without a unit.
+//! Rejects times in the past, numbers without a unit, and times so far ahead that the client has
+//! probably confused milliseconds with seconds.
 
 use std::borrow::Cow;
 use std::time::UNIX_EPOCH;
@@ -18,11 +18,11 @@ use super::query::Query;
 use crate::node::Node;
 use crate::protocol::expiry::{self, MAX_EXPIRE_AFTER_MS, NEVER_US};
 
-/// The parameter of writes for the end.
+/// The query parameter that sets a written item's expiry.
 pub const EXPIRES: &str = "expires";
 
-/// The end of something that is written at `now_us`: in microseconds since the Unix epoch, or
-/// [`NEVER_US`].
+/// Parses an expiry relative to `now_us`. Returns microseconds since the Unix epoch, or
+/// [`NEVER_EXPIRES_US`].
 pub fn of_text(text: &str, now_us: u64) -> Result<u64, Problem> {
     let text = text.trim();
     if text.eq_ignore_ascii_case("never") {
@@ -48,9 +48,10 @@ pub fn of_text(text: &str, now_us: u64) -> Result<u64, Problem> {
     }
 }
 
-/// A point in time: RFC 3339, or the same without an offset, which is UTC then.
+/// Parses an RFC 3339 timestamp into Unix microseconds, assuming UTC if it has no offset. Returns
+/// `None` if it is invalid.
 pub fn point(text: &str) -> Option<u64> {
-    // If the client did not encode the plus of an offset, it has become a space.
+    // An unescaped `+` in the UTC offset is decoded as a space in a query string.
     let text = match text.rsplit_once(' ') {
         Some((time, offset)) if time.contains('T') => Cow::Owned(format!("{time}+{offset}")),
         _ => Cow::Borrowed(text),
@@ -63,7 +64,7 @@ pub fn point(text: &str) -> Option<u64> {
     u64::try_from(since.as_micros()).ok()
 }
 
-/// The end that a write asks for, as text and as a time; none if it asks for none.
+/// Returns a write's `expires` parameter, both raw and parsed, or `None` if it is absent.
 pub fn of_write<'a>(
     service: &Node,
     query: &'a Query,
@@ -77,7 +78,7 @@ pub fn of_write<'a>(
     query.get(EXPIRES).map(|text| checked(service, text)).transpose()
 }
 
-/// Reads an end from a text, if every node knows what that means.
+/// Parses an expiry. Fails unless every node in the cluster supports TTL.
 pub fn checked<'a>(service: &Node, text: &'a str) -> Result<(&'a str, u64), Problem> {
     service.offers("items that expire")?;
     Ok((text, of_text(text, service.shared_us())?))

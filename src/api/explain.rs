@@ -1,8 +1,8 @@
-//! `GET …/items/{key}?explain=true`: explains how the answer to a read came about.
+//! `GET …/items/{key}?explain=true`: reports which replicas and siblings produced a read's result.
 //!
-//! The answer is always 200 and JSON; `status` has the status that a plain GET would have got.
-//! Promises: the explanation is about the read that was made for this request, with the requested
-//! quorum; the module ran as usual.
+//! The response is always 200 with a JSON body, whose `status` field is the status that a plain GET
+//! would return. It describes a real read, executed with the requested quorum and the table's
+//! module.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -26,17 +26,17 @@ use crate::protocol::message::{Explanation, FoldOutcome, Response as NodeRespons
 use crate::protocol::siblings::Version;
 use crate::reconcile::wasm::limit_named;
 
-/// The names of the nodes that this one knows. Ids are hashes of names.
+/// Maps node ids, which are hashes of names, back to node names.
 pub struct Names(BTreeMap<NodeId, Arc<str>>);
 
 impl Names {
-    /// The names of all members, and of former ones.
+    /// Collects the names of all current and former members.
     pub fn of_cluster(service: &Node) -> Self {
         let members = service.cluster_view().members.into_iter();
         Names(members.map(|member| (NodeId::of(&member.node), member.node)).collect())
     }
 
-    /// The name of a node, or its id if the name is no longer known.
+    /// Returns a node's name, or its id if the name is unknown.
     pub fn of(&self, node: NodeId) -> String {
         match self.0.get(&node) {
             Some(name) => name.to_string(),
@@ -45,8 +45,8 @@ impl Names {
     }
 }
 
-/// A value as JSON if both its type and its bytes say so, else in base64. The flag says whether it
-/// is in base64.
+/// Returns a value as inline JSON if it has a JSON content type and parses, and otherwise as
+/// base64. The flag is true for base64.
 pub fn value_as_json(bytes: &[u8], content_type: &str) -> (Value, bool) {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let parsed = (essence.eq_ignore_ascii_case("application/json"))
@@ -71,7 +71,7 @@ fn plural(count: usize, one: &str) -> String {
     if count == 1 { format!("1 {one}") } else { format!("{count} {one}s") }
 }
 
-/// The answer that a plain GET would have got: status, code, detail.
+/// Returns the status, error code and detail that a plain GET would return.
 fn plain(told: &NodeResponse) -> (u16, Option<String>, Option<String>) {
     let of_problem = |problem: Problem| {
         let document = problem.document();
@@ -88,7 +88,7 @@ fn plain(told: &NodeResponse) -> (u16, Option<String>, Option<String>) {
     }
 }
 
-/// The result of the read, in a word.
+/// Returns the `outcome` label that classifies a read's result.
 fn outcome(explanation: &Explanation) -> &'static str {
     let outcome = explanation.fold.map(|fold| fold.outcome);
     match (&explanation.told, outcome) {
@@ -108,7 +108,7 @@ fn outcome(explanation: &Explanation) -> &'static str {
     }
 }
 
-/// The explanation in a sentence.
+/// Summarizes a read in one human-readable sentence.
 fn story(explanation: &Explanation, reason: Option<&str>, names: &Names) -> String {
     let told = |witness: &&Witness| matches!(witness.saw, Saw::Nothing | Saw::State { .. });
     let answered = explanation.witnesses.iter().filter(told).count();
@@ -201,7 +201,7 @@ fn sibling(names: &Names, explanation: &Explanation, dot: Dot, version: &Version
     })
 }
 
-/// The explanation as a response.
+/// Builds the JSON response for an explained read.
 pub fn represent(
     service: &Node,
     table: &Table,
@@ -213,7 +213,7 @@ pub fn represent(
     let (value, value_base64, content_type) = match &explanation.told {
         NodeResponse::Value(value) => {
             let (shown, is_base64) = value_as_json(&value.value, &value.content_type);
-            // A JSON value keeps its exact digits.
+            // Embed the raw JSON, so that numbers keep their exact digits.
             let exact = std::str::from_utf8(&value.value).ok().filter(|_| !is_base64);
             let exact = exact.and_then(|text| RawValue::from_string(text.trim().to_owned()).ok());
             let shown = exact.or_else(|| to_raw_value(&shown).ok());
@@ -260,7 +260,7 @@ pub fn represent(
     super::json(StatusCode::OK, &Document { value, document })
 }
 
-/// An explanation, with the value in its original text.
+/// The body of an explain response, which embeds the value's original JSON text.
 #[derive(Serialize)]
 struct Document {
     value: Option<Box<RawValue>>,

@@ -1,30 +1,28 @@
-//! The gate limits how many item requests a node has in hand, and how many bytes.
+//! Admission control: limits the number of in-flight item requests and the bytes that they hold.
 //!
-//! Connections do not read their next request while the node has as many in hand as it may: unread
-//! requests cost nothing, since the system keeps them. A request that has waited for [`MAX_WAIT`]
-//! is read all the same, and its client told to come again. Room goes to the connections that came
-//! last ([`Gate::wait`]): by the time that the turn of the first ones would come, most of their
-//! clients have stopped waiting.
+//! At the limit, connections stop reading, so requests wait cheaply in kernel buffers. After
+//! [`MAX_ADMISSION_WAIT`], a request is read anyway and rejected as overloaded. Waiters are woken
+//! in LIFO order ([`ConcurrencyLimiter::wait_for_capacity`]), because the oldest clients have
+//! probably timed out already.
 //!
-//! Promises: at most [`ITEM_REQUESTS_PER_CORE`] item requests for each core are carried out at once
-//! ([`MIN_ITEM_REQUESTS`] on the smallest machine, [`MAX_ITEM_REQUESTS`] on the largest); bodies
-//! that are being read or worked on, and answers that have not left yet, hold at most
-//! [`MAX_ITEM_BYTES`] together, and the answers of the requests that were let in before that was
-//! reached; a client that is not let in is told so before its body is read and before anything is
-//! done for it. While nothing else is in hand, one request of any size is let in. Items with many
-//! versions wait for their turn: see room.rs.
+//! Guarantees:
 //!
-//! Backups, restores and lists that read a whole table in the background have a gate of their own
-//! ([`Gate::of_upkeep`]), so that neither they nor clients take the other's room.
+//! - At most [`ITEM_REQUESTS_PER_CORE`] item requests run per core, clamped to between
+//!   [`MIN_CONCURRENCY_LIMIT`] and [`MAX_CONCURRENCY_LIMIT`] in total.
+//! - Request bodies and unsent responses hold at most [`MAX_IN_FLIGHT_BYTES`], plus the responses
+//!   to requests admitted before that limit was reached. An otherwise idle node admits one request
+//!   of any size.
+//! - A request is rejected before its body is read and before it has any effect.
+//! - Large items with many siblings also wait for a separate memory budget.
+//! - Backups, restores and background scans have their own limiter
+//!   ([`ConcurrencyLimiter::for_background`]), so they do not compete with clients for permits.
 //!
-//! The number is small for a reason: a node that gets more requests than it can handle does not
-//! finish more of them by having more in hand, it only answers each one later. Once answers come
-//! later than clients wait, all work is in vain. 256 requests at a few thousand a second are a
-//! tenth of a second of work.
+//! The limit is deliberately low. On an overloaded node, more concurrency adds latency but no
+//! throughput, and once latency exceeds the client timeout all work is wasted. At a few thousand
+//! requests per second, 256 requests are 100 ms of work.
 //!
-//! Not promised: that a request that is let in is answered in time. The machine bounds the work
-//! that other nodes forward (`MAX_REQUESTS` and `MAX_REQUEST_BYTES` there), and also refuses it
-//! before it is begun.
+//! An admitted request may still time out. Requests forwarded by peers are limited separately by
+//! the protocol state machine, which also rejects them before they start.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -38,33 +36,32 @@ use tokio::time::timeout;
 use super::problem::{Code, Problem};
 use super::room::{Room, Rooms};
 
-/// How many item requests are carried out at once, for each core; the next one is told at once that
-/// the node is overloaded. A core does a few thousand a second, so these are less than a tenth of a
-/// second of work: enough to fill a commit with the requests that came while the last one was
-/// synced.
+/// Maximum concurrent item requests per core. A core serves a few thousand per second, so this is
+/// under 100 ms of work, and enough to fill a group commit during the previous fsync.
 pub const ITEM_REQUESTS_PER_CORE: u64 = 128;
-/// The fewest item requests that may be carried out at once: a slow disk holds them up whatever the
-/// cores could do, and so do answers that wait to leave among thousands of refusals.
+/// Lower bound on the concurrency limit. Even with few cores, requests spend time waiting for a
+/// slow disk, or for their responses to be sent among thousands of rejections.
 pub const MIN_ITEM_REQUESTS: u64 = 256;
-/// The most item requests that are carried out at once.
+/// Upper bound on the concurrency limit, regardless of the core count.
 pub const MAX_ITEM_REQUESTS: u64 = 1024;
-/// How many requests of background work are carried out at once: some backups, with two requests
-/// each at every node, and people who search in the console.
+/// Maximum concurrent background requests: enough for several backups, at two requests per node
+/// each, plus searches in the console.
 const UPKEEP_REQUESTS: u64 = 32;
-/// How many bytes of bodies and answers are held at once: four values of the
-/// largest size that a table may take, 64 of the usual limit.
+/// Memory limit for in-flight request and response bodies: 4 values of the maximum size, or 64 at
+/// the default size limit.
 pub const MAX_ITEM_BYTES: u64 = 64 << 20;
-/// Answers up to this size are not counted: they take less than the connection's own buffers.
+/// Responses up to this size are not tracked, because they are smaller than the connection's own
+/// buffers.
 const SMALL_ANSWER_BYTES: u64 = 4 << 10;
 
-/// How long a connection leaves its next request unread when there is no room. A refused request
-/// costs a quarter of one that is carried out, so a node that refused all of them at once would do
-/// little else; and most clients wait for longer than this.
+/// How long a connection defers reading its next request during overload. A rejection costs a
+/// quarter as much as serving a request, so rejecting immediately would consume most of the node's
+/// capacity. Most client timeouts are longer than this.
 pub const MAX_WAIT: Duration = Duration::from_secs(1);
 
-/// The gate of one node.
+/// Limits the number of in-flight requests on a node and the bytes that they hold.
 pub struct Gate {
-    /// Room for the heavy items of requests that were let in.
+    /// The separate memory budget for admitted requests that read large items.
     pub rooms: Rooms,
     room: Arc<Notify>,
     max_requests: u64,
@@ -73,12 +70,13 @@ pub struct Gate {
     refused: AtomicU64,
 }
 
-/// A request that was let in. Dropping this gives its room back, also when the client has gone.
+/// The capacity held by an admitted request. It is released on drop, including when the client
+/// disconnects.
 pub struct Pass<'a> {
     gate: &'a Gate,
     requests: u64,
     bytes: u64,
-    /// The room that it has for a heavy item.
+    /// The memory that the request has reserved for a large item.
     pub room: Room,
 }
 
@@ -90,7 +88,7 @@ impl Drop for Pass<'_> {
     }
 }
 
-/// An answer whose bytes count until hyper drops them.
+/// A response body that counts against the byte limit until hyper drops it.
 struct Held {
     bytes: Bytes,
     count: Arc<AtomicU64>,
@@ -111,7 +109,7 @@ impl Drop for Held {
 }
 
 impl Gate {
-    /// The gate of a node with this many cores.
+    /// Creates a limiter sized for `cores` CPU cores.
     pub fn new(cores: usize) -> Self {
         Gate {
             rooms: Rooms::default(),
@@ -124,29 +122,30 @@ impl Gate {
         }
     }
 
-    /// The gate for background work: backups, restores, and lists in the background.
+    /// Creates the limiter for backups, restores and background scans.
     pub fn of_upkeep() -> Self {
         Gate { max_requests: UPKEEP_REQUESTS, ..Gate::new(1) }
     }
 
-    /// Whether the next request would probably be refused.
+    /// Returns true if a new request would probably be rejected.
     pub fn is_full(&self) -> bool {
         self.requests.load(Ordering::Relaxed) >= self.max_requests
             || self.bytes.load(Ordering::Relaxed) >= MAX_ITEM_BYTES
     }
 
-    /// A future that ends when there may be room. The last caller is woken first.
+    /// Returns a future that completes when capacity may be available. Waiters are woken in LIFO
+    /// order.
     pub fn wait(&self) -> OwnedNotified {
         self.room.clone().notified_owned()
     }
 
-    /// Wakes one connection that waits, if there is one. A connection that is woken and has no
-    /// request calls this in turn.
+    /// Wakes the most recent waiter, if any. A woken connection that has no request must call this
+    /// to pass the wakeup on.
     pub fn tell_of_room(&self) {
         self.room.notify_last();
     }
 
-    /// Lets a request in, or refuses it for lack of room.
+    /// Acquires a permit for one request. Fails with `overloaded` if a limit is reached.
     pub fn enter(&self) -> Result<Pass<'_>, Problem> {
         let before = self.requests.fetch_add(1, Ordering::Relaxed);
         let pass = Pass { gate: self, requests: 1, bytes: 0, room: Room::default() };
@@ -162,7 +161,7 @@ impl Gate {
         Ok(pass)
     }
 
-    /// Counts a request that was refused before it came to the gate.
+    /// Counts an overload rejection, including one made before calling the limiter.
     pub fn count_refused(&self) {
         self.refused.fetch_add(1, Ordering::Relaxed);
     }
@@ -179,17 +178,18 @@ impl Gate {
         )
     }
 
-    /// Returns and resets the number of requests that found no room.
+    /// Returns and resets the number of overload rejections.
     pub fn take_refused(&self) -> u64 {
         self.refused.swap(0, Ordering::Relaxed)
     }
 
-    /// Whether an answer of this size counts.
+    /// Returns true if a response of this size counts against the byte limit.
     pub fn counts(bytes: u64) -> bool {
         bytes > SMALL_ANSWER_BYTES
     }
 
-    /// Counts an answer's bytes, unless it has room of its own.
+    /// Attaches `reservation` to a response body, or counts the body against the byte limit if the
+    /// reservation is empty.
     pub fn hold_in(&self, bytes: Bytes, room: Room) -> Bytes {
         match room.is_none() {
             true => self.hold(bytes),
@@ -197,7 +197,7 @@ impl Gate {
         }
     }
 
-    /// Counts an answer's bytes for as long as they exist.
+    /// Counts a response body against the byte limit until it is dropped.
     pub fn hold(&self, bytes: Bytes) -> Bytes {
         if !Self::counts(bytes.len() as u64) {
             return bytes;
@@ -208,9 +208,9 @@ impl Gate {
 }
 
 impl Pass<'_> {
-    /// Waits for room for an item of this size, before it is read.
+    /// Waits to reserve memory for a large item before it is read.
     pub async fn admit_heavy(&mut self, weight: u64, timeout_ms: &mut u64) -> Result<(), Problem> {
-        // A request that waits must not hold room.
+        // Release any previous reservation first, to avoid deadlock between waiting requests.
         self.room = Room::default();
         let room = self.gate.rooms.wait(weight, timeout_ms).await;
         if room.is_err() {
@@ -220,8 +220,8 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Makes room for this many further requests, which came inside the one that was let in. Like
-    /// that one they find room while any is left, and otherwise wait for it as connections do.
+    /// Acquires permits for `additional` sub-requests, such as those of a batch. Succeeds while any
+    /// capacity is left, and otherwise waits for up to [`MAX_ADMISSION_WAIT`].
     pub async fn admit_requests(&mut self, more: u64) -> Result<(), Problem> {
         let gate = self.gate;
         let finds_room = || {
@@ -251,20 +251,21 @@ impl Pass<'_> {
         Ok(())
     }
 
-    /// Gives the room of a request back while that waits for something else than this node's work.
+    /// Releases the request's concurrency slots while it is idle, such as during a long poll.
     pub fn rest(&mut self) {
         self.gate.requests.fetch_sub(self.requests, Ordering::Relaxed);
         self.requests = 0;
         self.gate.tell_of_room();
     }
 
-    /// The request goes on. It was let in before, so it finds room in any case.
+    /// Reacquires a slot after [`Self::suspend`]. Ignores the limit, because the request was
+    /// already admitted.
     pub fn go_on(&mut self) {
         self.gate.requests.fetch_add(1, Ordering::Relaxed);
         self.requests += 1;
     }
 
-    /// Makes room for a body of this size, before it is read.
+    /// Reserves memory for a request body before it is read.
     pub fn admit_body(&mut self, bytes: u64) -> Result<(), Problem> {
         let before = self.gate.bytes.fetch_add(bytes, Ordering::Relaxed);
         self.bytes += bytes;
@@ -336,7 +337,7 @@ mod tests {
         assert!(gate.enter().is_err(), "no byte is left");
         drop((first, third));
         assert_eq!(gate.bytes.load(Ordering::Relaxed), 0);
-        // Such a body would never fit otherwise.
+        // An idle limiter admits an oversized body, which could otherwise never be served.
         let mut alone = gate.enter().expect("room");
         alone.admit_body(2 * MAX_ITEM_BYTES).expect("it is alone");
     }

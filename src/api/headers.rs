@@ -1,4 +1,4 @@
-//! The API's own headers, and texts for headers.
+//! Header names, and helpers for parsing request headers and building response headers.
 
 use hyper::HeaderMap;
 use hyper::header::{
@@ -14,31 +14,31 @@ pub use kinfold_client::headers::{
     SIBLINGS, VERSION, WARNING,
 };
 
-/// RFC 7240.
+/// The `Prefer` request header (RFC 7240).
 pub const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// RFC 7240.
+/// The `Preference-Applied` response header (RFC 7240).
 pub const PREFERENCE_APPLIED: HeaderName = HeaderName::from_static("preference-applied");
 
-/// The type of bytes for which no client has given a type.
+/// The default content type of a value written without one.
 pub const OCTET_STREAM: &str = "application/octet-stream";
-/// The type of siblings, and of many values.
+/// The JSON media type.
 pub const JSON: &str = "application/json";
 
-/// The longest content type that is stored, in bytes: it is kept with every
-/// version and travels with it. RFC 6838 allows names of 127 + 1 + 127.
+/// Maximum length of a stored content type, which is stored and replicated with every sibling. RFC
+/// 6838 allows 127 + 1 + 127 characters.
 pub const MAX_CONTENT_TYPE_BYTES: usize = 256;
 
-/// The longest text in a header, in bytes: a module's reason may be of any length, and some clients
-/// accept only 8 KiB for all headers.
+/// Maximum length of free text in a response header. Module errors can be arbitrarily long, and
+/// some clients limit all headers to 8 KiB.
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// Which groups of rarely used headers a request has. They are found in one pass over the headers,
-/// since searching for each missing header takes longer.
+/// A bit set of the uncommon headers present in a request. One pass over the headers is faster than
+/// a lookup for each absent one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct RequestHeaders(u16);
 
 impl RequestHeaders {
-    /// The request has one of these headers.
+    /// The request has an `Expect` header.
     pub const EXPECTATION: RequestHeaders = RequestHeaders(1);
     pub const PRECONDITION: RequestHeaders = RequestHeaders(1 << 1);
     pub const CODING_OR_RANGE: RequestHeaders = RequestHeaders(1 << 2);
@@ -47,12 +47,12 @@ impl RequestHeaders {
     pub const REQUEST_ID: RequestHeaders = RequestHeaders(1 << 5);
     pub const IDEMPOTENCY_KEY: RequestHeaders = RequestHeaders(1 << 7);
     pub const AUTHORIZATION: RequestHeaders = RequestHeaders(1 << 8);
-    /// Headers in which browsers describe the page that sent the request.
+    /// The request has an `Origin` or `Sec-Fetch-Site` header, as sent by browsers.
     pub const BROWSER: RequestHeaders = RequestHeaders(1 << 9);
-    /// A header that begins like ours, and is none of them.
+    /// The request has an unrecognized `Kinfold-*` header.
     pub const UNKNOWN: RequestHeaders = RequestHeaders(1 << 6);
 
-    /// Finds out which groups these headers belong to.
+    /// Computes the flags for a request's headers.
     pub fn by(headers: &HeaderMap) -> RequestHeaders {
         let said = headers.keys().map(|name| match *name {
             EXPECT => RequestHeaders::EXPECTATION.0,
@@ -73,18 +73,18 @@ impl RequestHeaders {
         RequestHeaders(said.fold(0, |all, one| all | one))
     }
 
-    /// Whether this group is present.
+    /// Returns true if `flag` is set.
     pub fn has(self, one: RequestHeaders) -> bool {
         self.0 & one.0 != 0
     }
 }
 
-/// Whether a header's name begins like ours but belongs neither to requests nor to answers, which
-/// some clients send back.
+/// Returns true for an unrecognized `Kinfold-*` header. Response headers count as known, because
+/// some clients echo them.
 pub fn is_unknown(name: &str) -> bool {
-    /// Further names, from the parts of siblings.
+    /// Headers used in the parts of a multipart sibling response.
     const OF_PARTS: [&str; 3] = ["kinfold-dot", "kinfold-written-at", "kinfold-tombstone"];
-    // Hardly any header begins like this, and each request has several headers.
+    // Check the prefix first, which cheaply excludes almost all headers.
     name.starts_with("kinfold-") && {
         let ours = [
             CONTEXT,
@@ -101,7 +101,8 @@ pub fn is_unknown(name: &str) -> bool {
     }
 }
 
-/// Any text as a header: characters that a header cannot hold become `?` or a space.
+/// Converts arbitrary text to a header value, truncating it and replacing invalid characters with
+/// `?` or a space.
 pub fn text(text: &str) -> HeaderValue {
     let fit: String = text
         .chars()
@@ -115,11 +116,11 @@ pub fn text(text: &str) -> HeaderValue {
     HeaderValue::from_str(fit.trim()).unwrap_or(HeaderValue::from_static("?"))
 }
 
-/// A stored content type as a header. A module may have given one that no header can hold: then the
-/// type is left out.
+/// Converts a stored content type to a header value. Falls back to `application/octet-stream` if it
+/// is empty or invalid, as a module's may be.
 pub fn content_type(stored: &str) -> HeaderValue {
     match stored {
-        // These most frequent types need neither a check nor a copy.
+        // Fast path: the most common types need no validation or copy.
         JSON => const { HeaderValue::from_static(JSON) },
         OCTET_STREAM => const { HeaderValue::from_static(OCTET_STREAM) },
         _ => match HeaderValue::from_str(stored) {
@@ -129,7 +130,7 @@ pub fn content_type(stored: &str) -> HeaderValue {
     }
 }
 
-/// A stored content type in a JSON document, as the header would give it.
+/// Returns a stored content type for a JSON response, with the same fallback as [`content_type`].
 pub fn content_type_text(stored: &str) -> &str {
     match stored {
         "" => OCTET_STREAM,
@@ -138,29 +139,29 @@ pub fn content_type_text(stored: &str) -> &str {
     }
 }
 
-/// What a browser may do with a stored value when it opens it: show it with the value's own styles.
-/// `sandbox` treats it as a page of a separate origin, without scripts and forms.
+/// The Content Security Policy for stored values. It allows only inline styles, and `sandbox` gives
+/// the page a unique origin without scripts or forms.
 const CONFINED: HeaderValue =
     HeaderValue::from_static("default-src 'none'; style-src 'unsafe-inline'; sandbox");
-/// Sent to browsers with every answer, since they would guess the type from the bytes otherwise.
+/// The `X-Content-Type-Options` value that stops browsers from guessing the content type.
 pub const NO_SNIFFING: HeaderValue = HeaderValue::from_static("nosniff");
 
-/// The header of answers that a cache may keep if it asks each time whether they are still valid.
+/// The `Cache-Control` value for responses that may be cached but must be revalidated.
 const NO_CACHE: HeaderValue = HeaderValue::from_static("no-cache");
 
-/// For how many headers the answer to a GET has room: making room later costs as much as two
-/// headers.
+/// The header capacity reserved for a GET response. Growing the map later costs as much as
+/// inserting two headers.
 pub const USUAL: usize = 12;
 
-/// Gives an answer its entity tag, by which a client or a cache asks whether it is still valid.
-/// Caches may not keep answers without a tag.
+/// Sets the `ETag` header and makes the response cacheable with revalidation. Responses without an
+/// ETag are not cacheable.
 pub fn tag(fields: &mut HeaderMap, tag: HeaderValue) {
     fields.insert(ETAG, tag);
     fields.insert(CACHE_CONTROL, NO_CACHE);
 }
 
-/// Sets the type of a stored value, and keeps it from acting as a page of this node. Types that no
-/// browser takes for a page need no policy.
+/// Sets a stored value's `Content-Type`, plus a sandboxing Content Security Policy if a browser
+/// might render that type as a page.
 pub fn confine(fields: &mut HeaderMap, stored: &str) {
     if !matches!(stored, JSON | OCTET_STREAM | "") {
         fields.insert(CONTENT_SECURITY_POLICY, CONFINED);
@@ -168,16 +169,16 @@ pub fn confine(fields: &mut HeaderMap, stored: &str) {
     fields.insert(CONTENT_TYPE, content_type(stored));
 }
 
-/// The number of siblings as a header.
+/// Formats a sibling count as a header value.
 pub fn count(siblings: usize) -> HeaderValue {
     match siblings {
-        // The number is nearly always one.
+        // Fast path: almost all items have one sibling.
         1 => const { HeaderValue::from_static("1") },
         more => HeaderValue::from(more),
     }
 }
 
-/// The `Content-Type` of a request; none when it has none or an empty one.
+/// Returns the request's `Content-Type`, or `None` if it is absent or empty.
 pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem> {
     let Some(value) = single(headers, &CONTENT_TYPE)? else {
         return Ok(None);
@@ -194,8 +195,9 @@ pub fn request_content_type(headers: &HeaderMap) -> Result<Option<&str>, Problem
     Ok((!text.is_empty()).then_some(text))
 }
 
-/// Refuses a body whose type is not one of these. A missing type, octets, and the defaults of curl
-/// and urllib are accepted, since the bytes are checked anyway.
+/// Fails with 415 unless the body has an expected media type. A missing type,
+/// `application/octet-stream` and the default of curl and urllib are accepted, because the body is
+/// validated anyway.
 pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<(), Problem> {
     const UNTOLD: [&str; 2] = [OCTET_STREAM, "application/x-www-form-urlencoded"];
     let Some(given) = request_content_type(headers)? else {
@@ -212,7 +214,7 @@ pub fn require_content_type(headers: &HeaderMap, expected: &[&str]) -> Result<()
     ))
 }
 
-/// A header that may come once at most.
+/// Returns a header's value, or `None` if it is absent. Fails if it is repeated.
 pub fn single<'a>(
     headers: &'a HeaderMap,
     name: &HeaderName,

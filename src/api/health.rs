@@ -1,4 +1,4 @@
-//! `/healthz`, `/readyz`, `/metrics`: for the operators of a node.
+//! The monitoring endpoints `/healthz`, `/readyz` and `/metrics`.
 
 use std::future::ready;
 
@@ -27,7 +27,7 @@ fn fixed(content_type: &'static str, body: impl Into<Bytes>) -> Response<Body> {
 }
 
 impl Endpoint {
-    /// Whether the process is alive.
+    /// The liveness probe.
     pub const HEALTH: Self = Endpoint {
         methods: READ,
         about: About::Life,
@@ -49,14 +49,14 @@ impl Endpoint {
     };
 }
 
-/// Answers 200 while the process is alive, whatever its state.
+/// Returns 200 whenever the process is running, regardless of its state.
 fn alive(call: &Call<'_>) -> Answer {
     check(call)?;
     Ok(fixed("text/plain; charset=utf-8", "ok\n"))
 }
 
 impl Endpoint {
-    /// Whether the node serves.
+    /// The readiness probe.
     pub const READY: Self = Endpoint {
         methods: READ,
         about: About::Life,
@@ -78,7 +78,7 @@ impl Endpoint {
     };
 }
 
-/// Answers 200 when the node serves, and otherwise 503 `not_ready` with the reason.
+/// Returns 200 if the node is ready for traffic, and otherwise 503 `not_ready` with the reason.
 fn ready_to_serve(service: &Node, call: &Call<'_>) -> Answer {
     check(call)?;
     if call.caller.is_shut_out() {
@@ -88,7 +88,7 @@ fn ready_to_serve(service: &Node, call: &Call<'_>) -> Answer {
         ));
     }
     service.invitation().map_err(|reason| {
-        // The reason may contain addresses.
+        // The reason may reveal internal addresses, so it requires the `observe` permission.
         match call.caller.is_allowed(Action::Observe, Scope::Everything) {
             true => Problem::new(Code::NotReady, reason),
             false => Problem::new(
@@ -104,7 +104,7 @@ const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset
 const PLAIN_METRICS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl Endpoint {
-    /// The node's metrics.
+    /// The Prometheus scrape endpoint.
     pub const METRICS: Self = Endpoint {
         methods: READ,
         about: About::Life,
@@ -134,8 +134,8 @@ impl Endpoint {
     };
 }
 
-/// The node's metrics as OpenMetrics text, or in Prometheus's older format if the client asks for
-/// `text/plain`.
+/// Returns the node's metrics in OpenMetrics format, or in the Prometheus text format if the client
+/// prefers `text/plain`.
 fn metrics(service: &Node, call: &Call<'_>) -> Answer {
     check(call)?;
     let text = service.metrics_text();

@@ -1,8 +1,7 @@
-//! Items in JSON: the keys and values of lists and batches.
+//! The JSON representation of items in scans and batches.
 //!
-//! Promises: what is written here reads back as the same bytes with the same type; numbers keep
-//! their digits; a value that an ordinary parser might not read within the document is written in
-//! base64.
+//! Guarantees: values round-trip with their content type, and numbers keep their exact digits. A
+//! value that could break a typical JSON parser is base64-encoded.
 
 use std::borrow::Cow;
 
@@ -27,18 +26,18 @@ use crate::protocol::message::{Response, ValueResponse};
 use crate::protocol::siblings::SiblingSet;
 use crate::protocol::strict::request::{Item as StrictItem, Version};
 
-/// How deeply a value may be nested to be shown as JSON. Every parser has a limit, some at little
-/// more than a hundred levels, and one item must not make a whole page unreadable.
+/// Maximum nesting depth of a value embedded as JSON. Some parsers allow little more than 100
+/// levels, and one item must not make an entire page unparseable.
 const MAX_DEPTH: usize = 64;
 
-/// Standard base64, with its padding or without: half of all encoders leave it out.
+/// Standard base64 with optional padding, which many encoders omit.
 const LENIENT: GeneralPurpose = GeneralPurpose::new(
     &alphabet::STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Whether an ordinary parser reads this JSON inside another document: it must not be nested too
-/// deeply, and its strings must not contain half a surrogate pair.
+/// Returns false if `json` could break a typical parser, by being nested too deeply or containing
+/// an unpaired surrogate.
 fn is_plain(json: &str) -> bool {
     let bytes = json.as_bytes();
     let (mut depth, mut in_string, mut at) = (0_usize, false, 0);
@@ -47,7 +46,7 @@ fn is_plain(json: &str) -> bool {
             b'"' => in_string = !in_string,
             b'\\' => {
                 at += 1;
-                // This is so rare that a real parser may decide.
+                // Surrogate escapes are rare, so a full parse to validate them is affordable.
                 if let Some([b'u', b'd' | b'D', b'8'..=b'f', ..]) = bytes.get(at..)
                     && serde_json::from_str::<serde_json::Value>(json).is_err()
                 {
@@ -68,10 +67,10 @@ fn is_plain(json: &str) -> bool {
     true
 }
 
-/// A value in a document.
+/// An item's value, embedded in a JSON response without base64.
 #[derive(Debug)]
 pub enum Value<'a> {
-    /// JSON in its original text, with its digits; perhaps over several lines.
+    /// Raw JSON, with its original digits and possibly line breaks.
     Json(&'a RawValue),
     Text(&'a str),
 }
@@ -85,7 +84,7 @@ impl Serialize for Value<'_> {
     }
 }
 
-/// Puts a value into `value`, or else into `value_base64`.
+/// Returns a value's `value` and `value_base64` fields, exactly one of which is set.
 fn split<'a>(bytes: &'a [u8], content_type: &str) -> (Option<Value<'a>>, Option<Base64<'a>>) {
     let value = match std::str::from_utf8(bytes) {
         Ok(text) if is_json(content_type) => serde_json::from_str::<&RawValue>(text)
@@ -99,7 +98,7 @@ fn split<'a>(bytes: &'a [u8], content_type: &str) -> (Option<Value<'a>>, Option<
     (value, base64)
 }
 
-/// A key as text, or else in base64.
+/// Returns a key as a string if it is valid UTF-8, and otherwise as base64.
 fn split_key(key: Vec<u8>) -> (Option<String>, Option<String>) {
     match String::from_utf8(key) {
         Ok(text) => (Some(text), None),
@@ -107,7 +106,7 @@ fn split_key(key: Vec<u8>) -> (Option<String>, Option<String>) {
     }
 }
 
-/// One of several versions of an item.
+/// The JSON form of one concurrent version of an item.
 #[derive(Serialize, Debug)]
 struct Sibling<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -144,15 +143,15 @@ fn conflict(set: &SiblingSet) -> Vec<Sibling<'_>> {
         .collect()
 }
 
-/// The unfolded siblings of an item, as lists show them.
+/// Serializes an item's unmerged siblings in the format used by scans.
 pub fn conflict_text(set: &SiblingSet) -> String {
     serde_json::to_string(&conflict(set)).expect("names are text, and memory does not fail")
 }
 
-/// An item as lists and batches show it.
+/// The JSON form of an item in scan, batch and change feed responses.
 #[derive(Serialize, Default, Debug)]
 pub struct Item<'a> {
-    /// The status that a single request for the item would have got; only in batches.
+    /// Batches only: the HTTP status of the equivalent single request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -171,7 +170,8 @@ pub struct Item<'a> {
     content_type: Option<&'a str>,
     #[serde(skip_serializing_if = "Option::is_none")]
     conflict: Option<Vec<Sibling<'a>>>,
-    /// Only in changes: whether the item is gone, and whether that is because it expired.
+    /// Change feed only: whether the item was deleted. `expired` is also set if its TTL caused
+    /// that.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     deleted: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -182,7 +182,7 @@ pub struct Item<'a> {
     pub context: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     etag: Option<EntityTag>,
-    /// Only of items in strict tables.
+    /// Strict tables only: the item's version.
     #[serde(skip_serializing_if = "Option::is_none")]
     version: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -191,7 +191,7 @@ pub struct Item<'a> {
     written_at: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// Only in histories: the item before the change, and the transaction that the change was a part of.
+    /// History only: the item before the change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub old: Option<Box<Item<'a>>>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -199,7 +199,7 @@ pub struct Item<'a> {
 }
 
 impl<'a> Item<'a> {
-    /// An item with only its keys.
+    /// Creates an entry that contains only the item's keys.
     pub fn of_key(key: &ItemKey) -> Self {
         let (_, partition_key, sort_key) = key.parts();
         let (partition_key, partition_key_base64) = split_key(partition_key);
@@ -207,7 +207,7 @@ impl<'a> Item<'a> {
         Item { partition_key, partition_key_base64, sort_key, sort_key_base64, ..Item::default() }
     }
 
-    /// An item of a strict table, with its token.
+    /// Converts an item of a strict table, with its causal context token.
     pub fn of_strict(key: &ItemKey, item: &'a StrictItem, context: String) -> Self {
         let (value, value_base64) = split(&item.value, &item.content_type);
         Item {
@@ -223,7 +223,8 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// What a write in a strict table came to, with its token; an operation with its value.
+    /// Builds the result of a write to a strict table. `returned_value` is the value and content
+    /// type produced by an operation, if any.
     pub fn of_written(
         key: &ItemKey,
         version: Version,
@@ -249,7 +250,7 @@ impl<'a> Item<'a> {
         item
     }
 
-    /// An item of a page; without its value if the client wants only keys.
+    /// Converts a scanned item. Omits its value if `keys_only` is set.
     pub fn of_page(table: &Table, item: &'a PageItem, keys_only: bool) -> Self {
         let mut shown = Self::of_key(&item.key);
         match &item.response {
@@ -257,7 +258,7 @@ impl<'a> Item<'a> {
             Response::Siblings { set, reason, .. } => {
                 shown.put_siblings(&item.key, set, reason.as_deref());
             }
-            // Pages contain no other responses.
+            // Other response kinds carry no value.
             _ => {}
         }
         shown.written_at = Some(rfc3339(item.written_at_us));
@@ -279,27 +280,27 @@ impl<'a> Item<'a> {
         }
     }
 
-    /// A changed item: as on a page, or deleted.
+    /// Converts a change feed entry, which is an item or a deletion.
     pub fn of_change(table: &Table, item: &'a PageItem) -> Self {
         let mut shown = Self::of_page(table, item, false);
         if let Response::Absent { context } = &item.response {
             shown.deleted = true;
             shown.expired = item.expired;
             let context = match table.definition.is_strict() {
-                // The next write wants that there is none.
+                // This context makes the next write conditional on the item being absent.
                 true => Some(forms::context(None)),
                 false => context.clone(),
             };
             shown.context = context.as_ref().map(|it| token::of_read(&item.key, it));
             if context.is_none() {
-                // The time of the deletion is no longer known.
+                // Without a tombstone, the deletion time is unknown.
                 shown.written_at = None;
             }
         }
         shown
     }
 
-    /// Adds what tells items of strict tables apart, instead of what only siblings need.
+    /// Sets a strict item's version and version-based ETag, and clears the sibling count.
     fn put_version(&mut self, key: &ItemKey, told: &Response) {
         let (context, is_there) = match told {
             Response::Value(value) => (Some(&value.context), true),
@@ -313,7 +314,7 @@ impl<'a> Item<'a> {
         self.siblings = None;
     }
 
-    /// Adds what a GET of the value returns.
+    /// Sets the value and the metadata that a GET would return.
     pub fn put_value(&mut self, table: &Table, key: &ItemKey, value: &'a ValueResponse) {
         (self.value, self.value_base64) = split(&value.value, &value.content_type);
         self.content_type = Some(content_type_text(&value.content_type));
@@ -324,7 +325,7 @@ impl<'a> Item<'a> {
         self.expires = value.ends_us.and_then(end);
     }
 
-    /// Adds unfolded siblings, and the reason why they were not folded.
+    /// Sets the unmerged siblings and the reason that they were not merged.
     pub fn put_siblings(&mut self, key: &ItemKey, set: &'a SiblingSet, reason: Option<&'a str>) {
         self.conflict = Some(conflict(set));
         self.reason = reason;
@@ -336,15 +337,15 @@ impl<'a> Item<'a> {
     }
 }
 
-/// About how many bytes an item takes in a document.
+/// The estimated JSON size of an item, used to preallocate buffers.
 const ITEM_BYTES: usize = 512;
 
-/// A document as one line; `items` gives its size.
+/// Serializes `document` on a single line. `item_count` sizes the buffer.
 pub fn write(document: &impl Serialize, items: usize) -> Vec<u8> {
     let mut text = Vec::with_capacity(items * ITEM_BYTES);
     serde_json::to_writer(&mut text, document).expect("names are text, and memory does not fail");
-    // JSON values keep their original text, which may have line ends. Those occur only between
-    // tokens, since strings escape them.
+    // Raw JSON values may contain line breaks. Replacing them is safe, because inside strings they
+    // are always escaped.
     for byte in &mut text {
         if matches!(byte, b'\n' | b'\r') {
             *byte = b' ';
@@ -353,7 +354,7 @@ pub fn write(document: &impl Serialize, items: usize) -> Vec<u8> {
     text
 }
 
-/// The value of a field that can be given as text or in base64; none if it is not given.
+/// Decodes a field supplied either as text or as base64. Returns `None` if both are absent.
 pub fn bytes_of<'a>(
     name: &str,
     text: Option<&'a str>,
@@ -369,7 +370,7 @@ pub fn bytes_of<'a>(
     }
 }
 
-/// Reads base64 as programs write it: with padding or without, in one line or several.
+/// Decodes base64, ignoring whitespace and missing padding.
 fn decode(name: &str, base64: &str) -> Result<Vec<u8>, String> {
     let decoded = match base64.bytes().any(|byte| byte.is_ascii_whitespace()) {
         true => {
@@ -381,7 +382,7 @@ fn decode(name: &str, base64: &str) -> Result<Vec<u8>, String> {
     decoded.map_err(|error| format!("{name} is not base64 in the standard alphabet: {error}"))
 }
 
-/// A value to be stored, and its media type.
+/// Decodes a put's `value` or `value_base64` field into the bytes and content type to store.
 pub fn value_in(
     value: Option<&RawValue>,
     base64: Option<&str>,
@@ -431,7 +432,7 @@ mod tests {
 
     use super::*;
 
-    /// The bytes that a client would read from a shown value.
+    /// Decodes an item's JSON into the value bytes, as a client would.
     fn read_back(shown: &serde_json::Value, content_type: &str) -> Vec<u8> {
         match (&shown["value"], &shown["value_base64"]) {
             (serde_json::Value::Null, serde_json::Value::String(base64)) => {
@@ -463,7 +464,7 @@ mod tests {
             let shown = show(&bytes, content_type);
             let parsed: serde_json::Value = match serde_json::from_slice(&shown) {
                 Ok(parsed) => parsed,
-                // A number that is too large for this parser is still written with its digits.
+                // Numbers are embedded verbatim, so one may exceed this parser's range.
                 Err(error) => {
                     prop_assert!(error.to_string().contains("number out of range"), "{error}");
                     return Ok(());
@@ -476,7 +477,7 @@ mod tests {
                         == serde_json::from_slice::<serde_json::Value>(&back).unwrap();
             prop_assert!(is_same, "{:?} became {:?}", bytes, back);
 
-            // The shown item is also read back.
+            // The encoded item must also be accepted as the input of a put.
             #[derive(serde::Deserialize)]
             struct Fields<'a> {
                 #[serde(borrow, default)]

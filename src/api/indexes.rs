@@ -1,6 +1,6 @@
-//! `GET /v1/tables/{table}/indexes/{index}/{value}`: the items that have a value in a field.
+//! `GET /v1/tables/{table}/indexes/{index}/{value}`: secondary index queries.
 //!
-//! This file reads what is looked up; pages, cursors and streams are those of [lists](super::lists).
+//! This module parses the query. Pagination and streaming are shared with [scans](super::lists).
 
 use std::sync::Arc;
 
@@ -24,11 +24,11 @@ use crate::protocol::groups::derivations;
 use crate::protocol::strict::derived::field::{Field, MAX_BYTES, NoField};
 use crate::protocol::strict::derived::index::{Index, Lookup};
 
-/// The parameters that say which entries are wanted.
+/// The query parameters that select index entries.
 const OF_LOOKUP: [&str; 5] = ["partition_key", "prefix", "start", "end", "reverse"];
 
 impl Endpoint {
-    /// The items of a table by one of its indexes.
+    /// Queries a table by one of its secondary indexes.
     pub const INDEX: Self = Endpoint {
         methods: READ,
         about: About::Items,
@@ -80,13 +80,14 @@ impl Endpoint {
   }
 }"#,
             ),
-            // The same without a value, for an index within partition keys that has one field.
+            // The value may be omitted for a local (per partition key) index on a single field.
             ("/v1/tables/{table}/indexes/{index}", ""),
         ],
     };
 }
 
-/// Answers the request. `names` are the table, the word `indexes`, the index, and perhaps the value.
+/// Handles an index query. `path_params` are the table, the literal `indexes`, the index name and
+/// optionally the value.
 async fn handle(
     service: &Arc<Node>,
     gate: &Arc<Gate>,
@@ -132,7 +133,7 @@ fn index(table: &Table, segment: &str) -> Result<Index, Problem> {
     })
 }
 
-/// Reads a value that a client has written as JSON.
+/// Parses a JSON scalar from the URL as an index key.
 fn field(what: &str, json: &[u8]) -> Result<Field, Problem> {
     let text = String::from_utf8_lossy(json);
     let read = std::str::from_utf8(json).map_or(Err(NoField::Other), Field::parse);
@@ -177,7 +178,7 @@ fn lookup(index: &Index, value: Option<&str>, query: &Query) -> Result<Lookup, P
     Err(Problem::bad_request(format_args!("the index {} {mistake}", index.name)))
 }
 
-/// Where the entries of a lookup are.
+/// Computes the partition and key range that hold a lookup's index entries.
 fn extent(
     service: &Node,
     table: &Table,

@@ -1,8 +1,9 @@
-//! Items: `/v1/tables/{table}/items/…`.
+//! Single-item requests: `/v1/tables/{table}/items/…`.
 //!
-//! It depends on the table which path is an item and which its operations: without sort keys
-//! `/{pk}` and `/{pk}/operations`, with them `/{pk}/{sk}` and `/{pk}/{sk}/operations`. A POST
-//! always means operations; an item whose sort key is `operations` is reached by the other methods.
+//! The path depends on the table. Without sort keys, an item is `/{pk}` and its operations go to
+//! `/{pk}/operations`. With sort keys, these are `/{pk}/{sk}` and `/{pk}/{sk}/operations`. POST
+//! always means an operation, so an item whose sort key is `operations` is still reachable with the
+//! other methods.
 
 pub(super) mod edits;
 mod endpoint;
@@ -42,7 +43,7 @@ use crate::protocol::siblings::SiblingSet;
 
 const MULTIPART: &str = "multipart/mixed";
 
-/// What a path below `items` means, once the table is known.
+/// The table and item key addressed by a request path.
 pub struct Target<'a> {
     pub table: Arc<Table>,
     pub key: ItemKey,
@@ -50,7 +51,7 @@ pub struct Target<'a> {
     pub operations: bool,
 }
 
-/// The table that a path names.
+/// Looks up the table named by a path segment. Fails if it does not exist or is being restored.
 pub fn table(service: &Node, segment: &str) -> Result<Arc<Table>, Problem> {
     let table = path::text(segment)?.and_then(|name| service.tables().get(&*name).cloned());
     let table = table.ok_or_else(|| no_table_called(service, segment))?;
@@ -58,7 +59,7 @@ pub fn table(service: &Node, segment: &str) -> Result<Arc<Table>, Problem> {
     Ok(table)
 }
 
-/// Answers a request on `/v1/tables/{table}/items/{keys…}` for one item.
+/// Handles a request for one item, `/v1/tables/{table}/items/{keys…}`.
 pub async fn handle(
     service: &Node,
     metrics: &Metrics,
@@ -102,7 +103,7 @@ pub async fn handle(
     }
 }
 
-/// The parameters of writes that have a value.
+/// The query parameters allowed for puts and operations.
 const OF_WRITES: [&str; 5] = ["r", "w", "quorum", "timeout_ms", EXPIRES];
 
 fn target<'a>(table: Arc<Table>, keys: &[&'a str], method: &Method) -> Result<Target<'a>, Problem> {
@@ -156,7 +157,7 @@ impl Target<'_> {
         self.write(service, quorum, ask, None, None)
     }
 
-    /// The request for a write, with the client's idempotency key and the item's end.
+    /// Submits a write to the node, with its optional idempotency record and expiry time.
     fn write(
         &self,
         service: &Node,
@@ -180,7 +181,7 @@ impl Target<'_> {
         })
     }
 
-    /// Waits for room for the item, if it is a heavy one.
+    /// Waits to reserve memory if the item is known to be large.
     async fn find_room(
         &self,
         service: &Node,
@@ -189,18 +190,18 @@ impl Target<'_> {
     ) -> Result<(), Problem> {
         match service.weight(&self.key) {
             0 => Ok(()),
-            // This is boxed, so that requests for light items need not carry the future along.
+            // Box this rare path, so that it does not enlarge the future of every request.
             weight => Box::pin(pass.admit_heavy(weight, &mut quorum.timeout_ms)).await,
         }
     }
 
-    /// Whether the client may read the item.
+    /// Returns true if the caller may read this item.
     pub fn may_read(&self, call: &Call<'_>) -> bool {
         let scope = Scope::Items(&self.table.name, &self.partition_key);
         call.caller.is_allowed(Action::Read, scope)
     }
 
-    /// The largest body that is accepted.
+    /// Returns the maximum request body size, which is the table's `max_value_bytes`.
     pub fn limit_bytes(&self) -> u64 {
         self.table.definition.max_value_bytes
     }
@@ -273,7 +274,7 @@ async fn put(
     let client = token::of_request(said, &parts.headers, &target.key)?.unwrap_or_default();
     let representation = prefers_representation(said, &parts.headers) && target.may_read(call);
     pass.admit_body(call.body.expected_bytes(target.limit_bytes()))?;
-    // This is boxed, so that a get need not carry the future along.
+    // Box the body read, so that it does not enlarge the future of GET requests.
     let value = Box::pin(call.body.read(target.limit_bytes())).await?;
     Share::of(call.caller, &target.table).admit(service, usage::of_write(value.len()))?;
     let (text, ends_us) = expires.unzip();
@@ -289,8 +290,8 @@ async fn put(
         return edits::answer(target, call, told, preference);
     }
     if let NodeResponse::Absent { context } = told {
-        // The module folds the stored siblings into a deletion. The write itself succeeded, and a
-        // 404 would tell the client otherwise.
+        // The module merged the siblings into a deletion. Return 204, because a 404 would suggest
+        // that the write failed.
         let mut response = Response::new(Body::default());
         *response.status_mut() = StatusCode::NO_CONTENT;
         put_token(
@@ -299,7 +300,7 @@ async fn put(
         );
         return Ok(response);
     }
-    // Preconditions were refused above, so this cannot become a 304.
+    // Preconditions were rejected above, so the response cannot be a 304.
     let applied = representation && !matches!(told, NodeResponse::Written { .. });
     let mut response = represent(target, said, &parts.headers, told, Done::Written)?;
     if applied {
@@ -323,7 +324,7 @@ async fn delete(
     let client = token::of_request(said, &parts.headers, &target.key)?;
     let once = once::of_request(said, &parts.headers, &target.key, &[b"DELETE"], None)?;
     if client.is_none() {
-        // This delete reads the item first.
+        // A delete without a causal context first reads the item.
         target.find_room(service, pass, &mut quorum).await?;
     }
     let ask = Ask::Delete { client };
@@ -351,7 +352,7 @@ async fn operate(
     let request: [&[u8]; 2] = [b"POST", &operation];
     let once = once::of_request(said, &parts.headers, &target.key, &request, text)?;
     target.find_room(service, pass, &mut quorum).await?;
-    // Other data types ignore a context.
+    // Only editable data types use the causal context of an operation.
     let client = match target.table.is_edited() {
         true => token::of_request(said, &parts.headers, &target.key)?,
         false => None,
@@ -369,7 +370,7 @@ async fn operate(
     represent(target, said, &parts.headers, told, Done::Written)
 }
 
-/// The answer to a write for a client that may not read the item.
+/// Strips the value from a write's result, for a client without read permission.
 pub fn without_view(told: NodeResponse) -> NodeResponse {
     match told {
         NodeResponse::Value(value) => NodeResponse::Written { context: value.context },
@@ -383,15 +384,15 @@ pub fn without_view(told: NodeResponse) -> NodeResponse {
     }
 }
 
-/// Whether the answer follows a write. Then it is sent even in a form that the client does not
-/// accept: a 406 would mean that nothing was written.
+/// Whether a response is for a read or a write. A write never gets 406, which would suggest that
+/// nothing was written.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Done {
     Read,
     Written,
 }
 
-/// Turns the node's answer into an HTTP response.
+/// Converts the node's result to an HTTP response.
 fn represent(
     target: &Target<'_>,
     said: RequestHeaders,
@@ -425,7 +426,7 @@ fn represent(
             Ok(response)
         }
         NodeResponse::Refused(refusal) => Err(refusal.into()),
-        // Requests for an explanation were answered above.
+        // `get` handles explained reads itself, so just unwrap the result.
         NodeResponse::Explained(explanation) => {
             represent(target, said, request, explanation.told, done)
         }
@@ -528,12 +529,12 @@ fn represent_siblings(
     Ok(response)
 }
 
-/// Whether the client asks for the representation (RFC 7240).
+/// Returns true if the request has `Prefer: return=representation` (RFC 7240).
 pub(super) fn prefers_representation(said: RequestHeaders, request: &HeaderMap) -> bool {
     prefers(said, request, "representation")
 }
 
-/// Whether the client prefers this `return`.
+/// Returns true if the request's `Prefer` header sets `return` to `expected`.
 fn prefers(said: RequestHeaders, request: &HeaderMap, wanted: &str) -> bool {
     if !said.has(RequestHeaders::PREFERENCE) {
         return false;

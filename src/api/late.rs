@@ -1,4 +1,4 @@
-//! Requests that waited in a node while it stood still.
+//! Rejects requests that were queued in socket buffers while the process was paused.
 
 use hyper::body::Incoming;
 use hyper::{Request, Response};
@@ -10,8 +10,8 @@ use crate::problem::{Code, Problem};
 use crate::sent::Sent;
 
 impl Api {
-    /// Refuses a request that waited in this node while it stood still: the client may have given
-    /// up, and made a later write elsewhere.
+    /// Rejects a request that was queued during a process pause. Its client may have timed out and
+    /// sent a newer write to another node.
     pub fn refuse_late(&self, request: Request<Incoming>) -> Response<Sent> {
         let said = RequestHeaders::by(request.headers());
         let id = self.ids.of(said, request.headers());

@@ -1,33 +1,35 @@
-//! The HTTP API: hyper requests in, hyper responses out.
+//! kinfold's HTTP API, built on hyper.
 //!
-//! Each resource has a file of its own; [`endpoint`] finds the endpoint for a path, and [`problem`]
-//! the status for an error. Promises: unknown parameters, paths and methods are errors; a request
-//! is refused before its body is read wherever that is possible; every answer carries
-//! `X-Request-Id`; every error is problem+json with a stable code. The API makes no decisions about
-//! data: a [`Node`] does.
+//! [`Api::handle`] applies load shedding, authentication and authorization, routes the request
+//! through [`endpoint`], and records metrics and logs. Each resource has its own module, and
+//! [`problem`] maps errors to responses. Handlers only translate between HTTP and the [`Node`],
+//! which makes all decisions about data.
 //!
-//! Where the contract is silent:
+//! Guarantees: unknown parameters, paths and methods are errors. Where possible, a request is
+//! rejected before its body is read. Every response carries `X-Request-Id`. Every error is
+//! `application/problem+json` with a stable code.
 //!
-//! - `POST …/operations` on a table without a data type is 405 `method_not_allowed` with an empty
-//!   `Allow`, the counterpart of `operations_only`.
-//! - A PUT with `Prefer: return=representation` whose value meets siblings that are not folded gets
-//!   what a GET gives: 300 (as Riak's `returnbody`). One whose fold deletes the item gets 204: the
+//! Edge cases:
+//!
+//! - `POST …/operations` on a table without a data type returns 405 `method_not_allowed` with an
+//!   empty `Allow`. This is the counterpart of `operations_only`.
+//! - A PUT with `Prefer: return=representation` that leaves unmerged siblings returns 300, like a
+//!   GET (and like Riak's `returnbody`). If the merge deletes the item, it returns 204, because the
 //!   write itself succeeded.
-//! - `If-Match`, and `If-None-Match` on writes, are 400 in eventual tables, which accept every write
-//!   and cannot guarantee them; ignoring them would lose data.
-//! - A value is sent as its stored type unless `Accept` rejects that with `q=0`; siblings (300) are
-//!   negotiated properly, 406 included.
-//! - `Content-Encoding` on a PUT is 415: only bytes and their type are stored.
-//! - Browsers are told not to run anything in stored values, nor in answers that quote them, and to
-//!   keep them apart from the pages of this node. The bytes and their type are as they were stored.
-//! - Caches may only keep answers with an entity tag, and must ask each time whether they are still
-//!   valid.
-//! - An unknown header that begins with `Kinfold-`, most likely a misspelt one, is reported in the
-//!   answer's `Kinfold-Warning`: earlier clients may send some, so it is not refused.
-//! - A body that does not come in time is 408 `request_timeout`; a module that fails under an
-//!   operation 500 `reconcile_failed`; a store that fails 500 `storage_failed`.
+//! - On eventual tables, `If-Match`, and `If-None-Match` on writes, return 400. These tables cannot
+//!   enforce preconditions, and ignoring them would lose data.
+//! - A value is returned with its stored content type unless `Accept` excludes it with `q=0`.
+//!   Sibling responses (300) use full content negotiation, including 406.
+//! - A PUT with `Content-Encoding` returns 415, because only the bytes and the content type are
+//!   stored.
+//! - Responses that contain stored values carry headers that stop browsers from running scripts in
+//!   them and isolate them from the node's origin. The bytes and content type are unchanged.
+//! - Only responses with an ETag are cacheable, and they must always be revalidated.
+//! - An unknown `Kinfold-*` header, probably a typo, is reported in `Kinfold-Warning`. It is not
+//!   rejected, because older clients may send such headers.
+//! - A request body that times out returns 408 `request_timeout`, a module failure during an
+//!   operation 500 `reconcile_failed`, and a storage failure 500 `storage_failed`.
 
-// The crates that this one builds on.
 use kinfold_base::{clock, secret, signing, text};
 use kinfold_node::{self as node, metrics};
 use kinfold_protocol::catalog::{table_changes, table_spec};
@@ -116,7 +118,7 @@ use crate::node::Node;
 use crate::protocol::access::Mode;
 
 impl Endpoint {
-    /// All endpoints.
+    /// The routing table: every endpoint of the API.
     const ALL: &'static [Self] = &[
         Self::ITEMS,
         Self::LIST,
@@ -151,50 +153,49 @@ impl Endpoint {
     ];
 }
 
-/// The body of almost every response: bytes that are complete. See [`sent`].
+/// A fully buffered response body. See [`response_body`] for streaming responses.
 pub type Body = Full<Bytes>;
 
-/// Answers `GET /internal/v1/peer`: the transport's handshake and upgrade.
+/// Handles `GET /internal/v1/peer`, the peer transport's handshake and upgrade.
 pub type PeerHandler = Box<
     dyn Fn(Request<Incoming>) -> Pin<Box<dyn Future<Output = Response<Body>> + Send>> + Send + Sync,
 >;
 
-/// The largest head of a request, in bytes: the longest path (three bytes for
-/// each of two keys) and the longest token fit, with room for other headers.
+/// Maximum size of the request line and headers. Fits two fully percent-encoded keys of maximum
+/// length and the longest causal context, plus other headers.
 pub const MAX_REQUEST_HEAD_BYTES: usize = 128 << 10;
-/// How long a client may take over the head of a request, and stay idle between two requests,
-/// unless the config sets another time: idle connections cost little, and most load balancers end
-/// theirs within a minute.
+/// Default timeout for reading request headers and for idle keep-alive connections. Idle
+/// connections are cheap, and most load balancers close theirs within a minute.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(75);
 
-/// The header of answers that caches may not keep.
+/// The `Cache-Control` value for uncacheable responses.
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
-/// The warning about an unknown header that begins like ours.
+/// The warning returned when a request has an unknown `Kinfold-*` header.
 const UNKNOWN_HEADER: HeaderValue = HeaderValue::from_static(
     "a Kinfold- header of the request is not known and was ignored; requests have Kinfold-Context",
 );
 
-/// The code of a refusal for lack of room.
+/// The error code of requests rejected by load shedding.
 const OVERLOADED: &str = "overloaded";
-/// How long a refusal is held back when a client is over its limits. Clients that ask again without
-/// waiting would take time from others, so each of their connections gets ten answers a second at
-/// most. It is short compared with the second or more after which they may come again.
+/// Delay before sending a 429 response. It limits clients that retry without backoff to ten
+/// requests per second per connection, and is short compared with a `Retry-After` of at least one
+/// second.
 const THROTTLED_PAUSE: Duration = Duration::from_millis(100);
 
-/// A request with its parts.
+/// An HTTP request and its caller, as passed to a handler.
 pub struct Call<'a> {
-    /// Method, URI, headers.
+    /// The request's method, URI and headers.
     pub parts: &'a Parts,
-    /// The groups of headers that the request has.
+    /// Flags that indicate which groups of headers are present.
     pub said: RequestHeaders,
-    /// The body, as far as it is unread.
+    /// The unread request body.
     pub body: RequestBody,
-    /// The client.
+    /// The client's identity and permissions.
     pub caller: &'a Caller<'a>,
 }
 
 impl Call<'_> {
-    /// The client and its address, for the log.
+    /// Formats the client's identity and address for logging.
     pub fn sender(&self) -> String {
         match self.caller.is_anyone() {
             true => self.origin(),
@@ -202,16 +203,16 @@ impl Call<'_> {
         }
     }
 
-    /// Where the request came from, see [`Caller::origin`].
+    /// Returns the client's address for logging. See [`Caller::remote_address`].
     pub fn origin(&self) -> String {
         self.caller.origin(&self.parts.headers)
     }
 }
 
-/// The result of every handler.
+/// The result of a request handler: a response or an error.
 pub type Answer = Result<Response<Body>, Problem>;
 
-/// The API of one node.
+/// The HTTP request handler of one node.
 pub struct Api {
     service: Arc<Node>,
     metrics: Arc<Metrics>,
@@ -220,28 +221,28 @@ pub struct Api {
     dynamodb: Option<dynamodb::DynamoDb>,
     ids: RequestIds,
     gate: Arc<Gate>,
-    /// The gate of backups, restores and searches.
+    /// A separate concurrency limiter for backups, restores and searches.
     upkeep: Arc<Gate>,
     guard: Guard,
     idle_timeout: Duration,
-    /// The refusals for lack of room, for reads and for writes. They are made once, since they have
-    /// to cost next to nothing: they are sent most when there is least time.
+    /// Prebuilt overload responses for reads and for writes, so that load shedding costs almost
+    /// nothing.
     no_room: [Response<Body>; 2],
     refusals: Seldom,
-    /// Limits log lines about failures that no node can prevent at the moment.
+    /// Throttles logging of errors that occur in bulk, such as an unreachable quorum.
     failures: Seldom,
     unknown_headers: Seldom,
 }
 
-/// The result of the checks before a request is handled.
+/// The result of the CORS and authorization checks that precede a handler.
 struct Admission {
-    /// The other site that sent the request, whose pages may read the answer.
+    /// The origin of an allowed cross-origin request, to be echoed in the CORS headers.
     site: Option<HeaderValue>,
-    /// The immediate answer, if there is one: a refusal, or the answer to a browser's preflight.
+    /// A rejection or CORS preflight response to send instead of calling the handler.
     answer: Option<Box<Response<Body>>>,
 }
 
-/// Counts the end of a request, however it ends.
+/// Records a request's status and latency on drop, so that cancelled requests are also counted.
 struct Finish<'a> {
     metrics: &'a Metrics,
     kind: Kind,
@@ -251,7 +252,7 @@ struct Finish<'a> {
 
 impl Drop for Finish<'_> {
     fn drop(&mut self) {
-        // A client that went away is counted under nginx's number for it.
+        // Count a client disconnect as status 499, as nginx does.
         let (status, code) = self.outcome.unwrap_or((499, "client_gone"));
         let seconds = self.begun.elapsed_ns() as f64 / 1e9;
         self.metrics.request_finished(self.kind, status, code, seconds);
@@ -259,38 +260,38 @@ impl Drop for Finish<'_> {
 }
 
 impl Api {
-    /// The hyper settings for a connection; make one for each. Use
-    /// `serve_connection(…).with_upgrades()`, which peers need.
+    /// Returns a hyper builder for one connection. Serve it with
+    /// `serve_connection(…).with_upgrades()`, which peer connections require.
     pub fn connection(&self) -> http1::Builder {
         let mut builder = http1::Builder::new();
         builder
             .timer(SharedAlarm::default())
             .header_read_timeout(self.idle_timeout)
-            // `pipeline_flush` is off: it holds an answer back while there are unread bytes, so
-            // that half of the next request would delay the answer to the last one, and hyper's
-            // answer to a malformed request would never leave.
+            // Leave `pipeline_flush` off. It delays flushing while input is buffered, so a partial
+            // next request would stall the previous response, and hyper's response to a malformed
+            // request would never be sent.
             .max_buf_size(MAX_REQUEST_HEAD_BYTES);
         builder
     }
 
-    /// The node's metrics.
+    /// Returns the node's metrics.
     pub fn metrics(&self) -> &Metrics {
         &self.metrics
     }
 
-    /// Whether clients should use other nodes.
+    /// Returns true if clients should move to other nodes.
     pub fn sends_away(&self) -> bool {
         self.service.sends_away()
     }
 
-    /// The API of a node; `peer` answers `GET /internal/v1/peer`.
+    /// Creates the API for `node`. `peer_handler` serves `GET /internal/v1/peer`.
     pub fn new(
         service: Arc<Node>,
         metrics: Arc<Metrics>,
         clock: Arc<dyn Clock>,
         peer: PeerHandler,
     ) -> Self {
-        // The prefix distinguishes the ids of this node, in this run, from all others.
+        // The node name and start time make request ids unique across nodes and restarts.
         let id_prefix = format!("{}-{:x}-", service.name(), clock.now().wall_us);
         let no_room = [Method::GET, Method::PUT].map(|method| {
             let problem = Problem::new(
@@ -318,24 +319,24 @@ impl Api {
         }
     }
 
-    /// Sets how clients are identified.
+    /// Sets the authentication and authorization settings.
     pub fn guarded(mut self, guard: Guard) -> Self {
         self.guard = guard;
         self
     }
 
-    /// Sets how long an idle connection is kept.
+    /// Sets the timeout for idle connections.
     pub fn with_idle_timeout(mut self, idle_timeout: Duration) -> Self {
         self.idle_timeout = idle_timeout;
         self
     }
 
-    /// The gate, which connections ask before they read a request.
+    /// Returns the concurrency limiter, which connections consult before reading a request.
     pub fn gate(&self) -> &Arc<Gate> {
         &self.gate
     }
 
-    /// Answers one request that came from this address. Never fails: errors are responses.
+    /// Handles one request from `remote_addr`. Never fails, because errors become responses.
     #[inline]
     pub async fn handle(
         &self,
@@ -355,9 +356,9 @@ impl Api {
         let found = Endpoint::find(parts.uri.path());
         let endpoint = found.as_ref().map(|(endpoint, _)| *endpoint);
         let kind = endpoint.map_or(Kind::UNKNOWN, |endpoint| endpoint.kind(method));
-        // The span has the level of the log lines inside it: a filter that passes a warning must
-        // not drop the id of the request that it is about. Requests for items log nothing on their
-        // way unless debugging is on, and there are too many of them to pay for unused spans.
+        // Use an error-level span, so that the request id appears under any log filter. Skip the
+        // span for item requests unless debug logging is on: they are the hot path and log nothing
+        // while running.
         let is_item = endpoint.is_some_and(Endpoint::is_item);
         let span = if is_item && !tracing::enabled!(tracing::Level::DEBUG) {
             tracing::Span::none()
@@ -385,8 +386,8 @@ impl Api {
                 let kind = &mut finish.kind;
                 self.answer_item(captured, &parts, said, body, &caller, kind).await
             }
-            // This is boxed: the future of all other handlers is large, and would be moved about
-            // with each request for an item.
+            // Box the large future of the other handlers, so that it does not inflate the future of
+            // every item request.
             (None, _) => {
                 let kind = &mut finish.kind;
                 let answer = self.answer(found, &parts, said, body, &caller, kind);
@@ -397,11 +398,10 @@ impl Api {
         let code = response.extensions().get::<ProblemCode>().map_or("", |code| code.0);
         finish.outcome = Some((status.as_u16(), code));
         span.in_scope(|| {
-            // A probe that finds a starting node not ready is not logged. Nor is a peer that
-            // connects to a node that takes no part, which is logged once elsewhere. Refusals for
-            // lack of room are logged together, once a second.
+            // Do not log failed health probes, or peer connections to a non-participating node
+            // (logged once elsewhere). Overload rejections are logged in aggregate, once a second.
             let is_event = status.is_server_error() && !is_about(About::Life);
-            // Such an error comes together with many others that say the same.
+            // These errors occur in bursts, so their logging is throttled.
             let is_common = matches!(
                 code,
                 "not_ready" | "quorum_unmet" | "index_building" | "InternalServerError"
@@ -428,14 +428,15 @@ impl Api {
         if code == OVERLOADED {
             self.tell_refused();
         }
-        // The DynamoDB API refuses with 400, and says why.
+        // The DynamoDB API reports access errors as 400, with the reason attached to the error
+        // code.
         if status.is_client_error()
             && let Some(why) = response.extensions().get::<ProblemCode>()
             && (access::is_refusal(status) || why.1.is_some())
         {
             caller.tell_refused(&parts, &id, why);
         }
-        // Peers send headers of their own.
+        // Peer handshakes use additional `Kinfold-*` headers, which must not cause a warning.
         let is_peer = endpoint.is_some_and(Endpoint::is_peer);
         if said.has(RequestHeaders::UNKNOWN) && !is_peer {
             self.tell_unknown_header(&parts);
@@ -444,7 +445,7 @@ impl Api {
         let fields = response.headers_mut();
         fields.insert(headers::REQUEST_ID, id);
         fields.entry(CACHE_CONTROL).or_insert(NO_STORE);
-        // An answer without a body shows nothing, and peers are no browsers.
+        // `nosniff` is unnecessary for empty responses and for peers.
         if status != StatusCode::NO_CONTENT && !is_peer {
             fields.insert(X_CONTENT_TYPE_OPTIONS, headers::NO_SNIFFING);
         }
@@ -455,14 +456,15 @@ impl Api {
             browsers::allow(site, fields);
         }
         if status == StatusCode::TOO_MANY_REQUESTS {
-            // The request is done and counted, so its place is free for others.
+            // Finish the request's accounting first, so that it does not count as in flight during
+            // the delay.
             drop(finish);
             Box::pin(tokio::time::sleep(THROTTLED_PAUSE)).await;
         }
         response
     }
 
-    /// Checks whether a request may be made.
+    /// Runs the cross-origin and permission checks for a request.
     fn admit(
         &self,
         caller: &Caller<'_>,
@@ -489,8 +491,8 @@ impl Api {
         Admission { site, answer: allowed.err().and_then(refuse) }
     }
 
-    /// Answers a request on a connection for which there is no room: peers and health checks are
-    /// served, all other clients are told to come again, and the connection ends.
+    /// Handles a request on a connection that exceeds the connection limit. Peers and health checks
+    /// are served, and other clients get an overload error. Only peer connections stay open.
     pub async fn turn_away(
         &self,
         request: Request<Incoming>,
@@ -509,13 +511,13 @@ impl Api {
         response
     }
 
-    /// How a request is counted.
+    /// Returns the metrics label for a request.
     fn kind(path: &str, method: &Method) -> Kind {
         let found = Endpoint::find(path);
         found.map_or(Kind::UNKNOWN, |(endpoint, _)| endpoint.kind(method))
     }
 
-    /// Refuses a request for lack of room, without examining it.
+    /// Sheds a request with a prebuilt overload response, without further parsing.
     fn refuse(&self, request: Request<Incoming>, kind: Kind) -> Response<Sent> {
         let said = RequestHeaders::by(request.headers());
         let id = self.ids.of(said, request.headers());
@@ -529,7 +531,7 @@ impl Api {
         response.map(Sent::from)
     }
 
-    /// Logs how many requests found no room, once a second at most.
+    /// Logs the number of requests shed because of overload, at most once a second.
     fn tell_refused(&self) {
         if self.refusals.due(self.clock.now().monotonic_ms).is_some() {
             let refused = self.gate.take_refused() + self.upkeep.take_refused();
@@ -537,7 +539,7 @@ impl Api {
         }
     }
 
-    /// Logs an unknown header, once a second at most.
+    /// Logs an unknown `Kinfold-*` request header, at most once a second.
     fn tell_unknown_header(&self, parts: &Parts) {
         let now_ms = self.clock.now().monotonic_ms;
         if self.unknown_headers.due(now_ms).is_none() {
@@ -552,7 +554,7 @@ impl Api {
     }
 }
 
-/// A JSON document as a response.
+/// Builds a response with a JSON body.
 fn json(status: StatusCode, document: &impl serde::Serialize) -> Response<Body> {
     let text = serde_json::to_string(document);
     let mut text = text.expect("its keys are texts");

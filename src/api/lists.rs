@@ -1,9 +1,9 @@
-//! Lists: `GET /v1/tables/{table}/items`, and `…/items/{partition_key}` in tables with sort keys.
+//! Table scans (`GET /v1/tables/{table}/items`) and range queries (`…/items/{partition_key}` in
+//! tables with sort keys).
 //!
-//! Promises: a page has what a GET of each item would have returned; the cursor covers what was
-//! sent and nothing else; a page that cannot be made is an error, never a shorter page. As JSON an
-//! answer is one page; as NDJSON it goes on page after page, and the last line always has the
-//! cursor from which to go on.
+//! Guarantees: each item on a page is what a GET would return. A cursor covers exactly the items
+//! already sent. A failed read is an error, never a truncated page. A JSON response is one page. An
+//! NDJSON response streams all pages, and its last line is always the cursor at which to resume.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -34,34 +34,33 @@ use crate::protocol::scan::{KeyRange, SortKeys};
 use crate::protocol::strict::derived::hidden;
 use crate::protocol::strict::derived::index::Index;
 
-/// How many items a page holds unless the client says otherwise.
+/// The default number of items per page.
 pub const DEFAULT_LIMIT: u32 = 100;
-/// The most items of a page, which is made in memory.
+/// Maximum number of items per page. Pages are built in memory.
 pub const MAX_LIMIT: u32 = 1_000;
-/// How many pages wait for a slow client: while it reads one, the next is made.
+/// The number of pages buffered for a slow client, so that the next page is fetched while it reads.
 const MAX_WAITING_PAGES: usize = 1;
 
-/// How long a stream waits for room for a heavy item: until this client, or another one, has read
-/// an earlier page.
+/// How long a stream waits for large-item memory, which is freed as clients consume earlier pages.
 const PATIENCE_MS: u64 = 60_000;
 
-/// What a list covers.
+/// A paginated scan of a table, a partition key or a secondary index.
 pub struct List {
     table: Arc<Table>,
-    /// The index whose entries are listed, in place of the items themselves.
+    /// The secondary index to scan, or `None` to scan the table itself.
     index: Option<Index>,
-    /// The request for the first page.
+    /// The node request for the next page.
     ask: PageAsk,
-    /// The scope of its cursors; see [`Scope`].
+    /// The query parameters to which this scan's cursors are bound. See [`CursorScope`].
     words: Vec<Vec<u8>>,
     keys_only: bool,
-    /// How many items the client wants in all, as a stream; none for all.
+    /// The number of items that a stream may still send; `None` for no limit.
     total: Option<u64>,
     share: Share,
 }
 
 impl Endpoint {
-    /// The items of a table.
+    /// Scans the items of a table.
     pub const LIST: Self = Endpoint {
         methods: READ,
         about: About::Items,
@@ -151,7 +150,7 @@ impl Endpoint {
     };
 }
 
-/// Answers `GET /v1/tables/{table}/items`.
+/// Handles `GET /v1/tables/{table}/items`.
 async fn of_table(
     service: &Arc<Node>,
     gate: &Arc<Gate>,
@@ -164,20 +163,20 @@ async fn of_table(
     answer(service, gate, table, None, parts, caller).await
 }
 
-/// Whether a query has parameters that only lists take.
+/// Returns true if a query string has parameters that only scans accept.
 pub fn wanted(query: &str) -> bool {
     let of_lists = ["limit", "cursor", "prefix", "start", "end", "reverse"];
     let mut names = query.split('&').filter_map(|part| part.split('=').next());
     names.any(|name| of_lists.contains(&name))
 }
 
-/// Whether a query asks for a list at the pace of background work, like exports and the console's
-/// search: such a list has limits of its own, and takes nothing from clients.
+/// Returns true if the query has `background=true`, as exports and console searches do. Such scans
+/// have separate limits and do not compete with client traffic.
 pub fn is_upkeep(query: Option<&str>) -> bool {
     query.is_some_and(|query| query.split('&').any(|part| part == "background=true"))
 }
 
-/// Answers with the items of a table, or of one of its partition keys.
+/// Handles a scan of a table, or of one partition key if given.
 pub async fn answer(
     service: &Arc<Node>,
     gate: &Arc<Gate>,
@@ -194,32 +193,32 @@ pub async fn answer(
     list.answer(service, gate, (caller, standing), streams).await
 }
 
-/// Whether the client wants all items as lines, or one page.
+/// Returns true if the client accepts an NDJSON stream in preference to one JSON page.
 pub fn streams(parts: &Parts) -> Result<bool, Problem> {
     let advice = "a list is sent as application/json page by page, or as application/x-ndjson";
     paged::streams(parts, advice)
 }
 
-/// Reads the parameters that all lists take, and these.
+/// Parses the query string, allowing the common scan parameters and `extra_params`.
 pub fn query(parts: &Parts, more: &[&str]) -> Result<Query, Problem> {
     const OF_ALL: [&str; 8] =
         ["limit", "cursor", "keys_only", "siblings", "r", "quorum", "timeout_ms", "background"];
     Query::parse(parts.uri.query(), &[&OF_ALL, more].concat())
 }
 
-/// Where the items of a list are.
+/// The partitions and key range that a scan covers.
 pub struct Extent {
     pub first: Partition,
     pub last: Partition,
     pub range: KeyRange,
-    /// The scope of the list's cursors.
+    /// The query parameters to which the scan's cursors are bound.
     pub words: Vec<Vec<u8>>,
-    /// The index whose entries the range has, if not items.
+    /// The secondary index whose entries are in `range`, or `None` for table items.
     pub index: Option<Index>,
 }
 
 impl Extent {
-    /// The items of a partition key, or some of them.
+    /// Builds the range for one partition key, narrowed by any sort key bounds.
     fn of_key(service: &Node, table: &Table, key: &[u8], query: &Query) -> Result<Self, Problem> {
         let reverse = query.flag("reverse")?;
         let given = |name| query.bytes(name).filter(|given| !given.is_empty());
@@ -236,7 +235,7 @@ impl Extent {
         Ok(Extent { first: partition, last: partition, range, words, index: None })
     }
 
-    /// The items of a table, or of one of its segments.
+    /// Builds the range for an entire table, or for one segment of a parallel scan.
     fn of_segment(service: &Node, table: &Table, query: &Query) -> Result<Self, Problem> {
         let (at, of) = segment(query, service.partition_count())?;
         let border = |at: u64| at * u64::from(service.partition_count()) / of;
@@ -272,7 +271,7 @@ impl List {
         List::of(table, extent, &query, streams)
     }
 
-    /// The list of what lies there.
+    /// Creates a scan of `scan_range` with the options in `query`.
     pub fn of(
         table: Arc<Table>,
         extent: Extent,
@@ -300,7 +299,7 @@ impl List {
                 reverse: query.flag("reverse")?,
                 limit,
                 raw,
-                // Leaders of strict tables need not send values that nobody wants.
+                // For a keys-only scan of a strict table, leaders need not send the values.
                 brief: keys_only && is_strict,
                 deleted: false,
                 r: quorum.r,
@@ -321,7 +320,7 @@ impl List {
         Ok(list)
     }
 
-    /// Answers with the first page, or begins a stream.
+    /// Responds with the first page, or starts an NDJSON stream.
     pub async fn answer(
         mut self,
         service: &Arc<Node>,
@@ -357,8 +356,8 @@ impl List {
         Ok(paged::answer(body))
     }
 
-    /// Makes a page, once there is room for its heaviest possible item, since the last item may
-    /// exceed the page's size.
+    /// Fetches the next page. First reserves memory for the table's largest item, because a page's
+    /// last item may exceed its size limit.
     async fn page(
         &self,
         service: &Node,
@@ -382,7 +381,8 @@ impl List {
         work(Scope { table: self.index.as_ref().map_or(table, |_| hidden(table)), words: &words })
     }
 
-    /// The place of a cursor. It must lie within the list, even if a client made the cursor itself.
+    /// Decodes a cursor and checks that it lies within the scan's range, because clients can forge
+    /// cursors.
     fn place(&self, cursor: &str, first: Partition) -> Result<Place, Problem> {
         let place = self.with_scope(|scope| scope.read(cursor))?;
         let is_inside = (first..=self.ask.last).contains(&place.partition)
@@ -403,7 +403,7 @@ impl List {
     }
 }
 
-/// The quorum of a list. A strict table has its own.
+/// Parses a scan's quorum parameters according to the table's consistency mode.
 fn quorum(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
     match table.is_strict() {
         true => strict::quorum_of_list(query, table),
@@ -411,9 +411,10 @@ fn quorum(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
     }
 }
 
-/// Which segment to read, and of how many.
+/// Parses `segment=i/n` for a parallel scan. Defaults to `1/1`.
 pub fn segment(query: &Query, partitions: u32) -> Result<(u64, u64), Problem> {
-    // An empty value is an error: it would make each of several readers read the whole table.
+    // An empty value is an error, because defaulting would make every parallel reader scan the
+    // entire table.
     let Some(text) = query.get("segment") else {
         return Ok((1, 1));
     };
@@ -429,7 +430,7 @@ pub fn segment(query: &Query, partitions: u32) -> Result<(u64, u64), Problem> {
         })
 }
 
-/// How many items the first page has, and how many the client wants in all.
+/// Parses `limit` into the size of the first page and the total number of items requested.
 fn limit(query: &Query, streams: bool) -> Result<(u32, Option<u64>), Problem> {
     let given = query.get("limit").filter(|text| !text.is_empty());
     let Some(text) = given else {
@@ -446,8 +447,8 @@ fn limit(query: &Query, streams: bool) -> Result<(u32, Option<u64>), Problem> {
     Ok((limit.min(MAX_LIMIT.into()) as u32, Some(limit)))
 }
 
-/// Sends page after page, until everything or enough is sent, or the client has gone. It also ends
-/// when a page cannot be made: the last line has the cursor from which to go on.
+/// Streams pages until the scan or its limit is exhausted, the client disconnects, or a read fails.
+/// The last line contains the cursor at which to resume.
 async fn stream(client: Stream, mut list: List, mut page: Page, mut room: Room) {
     loop {
         let lines = paged::lines(list.items(&page), list.cursor(page.next.as_ref()));

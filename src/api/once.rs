@@ -1,9 +1,8 @@
-//! `Idempotency-Key`: a write that is repeated with the same key counts as one write.
+//! Parses the `Idempotency-Key` header, with which retried writes are deduplicated.
 //!
-//! The header is that of the IETF's draft (`draft-ietf-httpapi-idempotency-key-header`), which
-//! writes the key as a quoted string; most clients send it bare. Both mean the same. A repeated
-//! request must have the same method, content type, body and `expires`: `causality/once.rs` says
-//! how it is handled.
+//! The IETF draft (`draft-ietf-httpapi-idempotency-key-header`) specifies a quoted string, but most
+//! clients omit the quotes, so both forms are equivalent. A retry must have the same method,
+//! content type, body and `expires`.
 
 use hyper::HeaderMap;
 
@@ -12,11 +11,11 @@ use super::problem::Problem;
 use crate::protocol::id::ItemKey;
 use crate::protocol::once::Once;
 
-/// The longest key, in bytes: several times a UUID.
+/// Maximum length of an idempotency key, several times that of a UUID.
 pub const MAX_KEY_BYTES: usize = 255;
 
-/// The idempotency key of a write, if it has one. `request` are the parts that must be the same
-/// each time.
+/// Builds a write's idempotency record, or returns `None` if it has no key. `fingerprint_parts`
+/// must be identical on every retry.
 pub fn of_request(
     said: RequestHeaders,
     headers: &HeaderMap,
@@ -28,7 +27,7 @@ pub fn of_request(
     Ok(key.map(|key| named(key, item, request, expires)))
 }
 
-/// The text of a write's idempotency key, if it has one.
+/// Returns the unquoted `Idempotency-Key` header, or `None` if it is absent.
 pub fn key_of_request(said: RequestHeaders, headers: &HeaderMap) -> Result<Option<&[u8]>, Problem> {
     if !said.has(RequestHeaders::IDEMPOTENCY_KEY) {
         return Ok(None);
@@ -37,7 +36,7 @@ pub fn key_of_request(said: RequestHeaders, headers: &HeaderMap) -> Result<Optio
     value.map(|value| bare(value.as_bytes())).transpose()
 }
 
-/// Makes an idempotency key from a text that was not in a header.
+/// Builds an idempotency record from a key supplied in a request body.
 pub fn of_text(
     key: &[u8],
     item: &ItemKey,
@@ -47,7 +46,7 @@ pub fn of_text(
     Ok(named(bare(key)?, item, request, expires))
 }
 
-/// The key without its quotes.
+/// Strips optional quotes from an idempotency key and validates its length.
 pub fn bare(key: &[u8]) -> Result<&[u8], Problem> {
     let key = key.trim_ascii();
     let unquoted = key.strip_prefix(b"\"").and_then(|key| key.strip_suffix(b"\""));

@@ -1,18 +1,17 @@
-//! `GET /openapi.json`: the API's description in OpenAPI 3.1.
+//! `GET /openapi.json`: generates the OpenAPI 3.1 document.
 //!
-//! Promises: it has exactly the endpoints of `Endpoint::ALL`, with their methods. The document is
-//! made from `openapi.json`, which has what several endpoints share, and from each endpoint's own
-//! description of its paths. Both are in a short form of OpenAPI:
+//! The document covers the endpoints in `Endpoint::ALL`. It combines the shared components in
+//! `openapi.json` with each endpoint's own path definitions. Both are written in a shorthand:
 //!
-//! - a name where a parameter, a header, a response or the schema of a media type is expected means
-//!   the component of that name, and `$ref` the schema of that name;
-//! - any other text where a response is expected describes a problem;
-//! - a long text may be written as a list of lines;
-//! - below `content` the schema of a media type stands without the word;
-//! - `like` names a path, a method, a schema or another member of the same object: what is not said
-//!   here is as there, and what is `null` here is left out;
-//! - HEAD and the parameters of the path are left out: they follow from GET and from the path;
-//! - `schemas` beside the methods are those that come with the endpoint.
+//! - a bare name in place of a parameter, header, response or media type schema refers to the
+//!   component of that name, and `$ref` takes a bare schema name;
+//! - any other string in place of a response describes a problem+json error;
+//! - a long description may be an array of lines;
+//! - under `content`, the `schema` wrapper is omitted;
+//! - `like` inherits from another member of the same object (a path, method, schema or property),
+//!   and `null` removes an inherited member;
+//! - HEAD and path parameters are omitted, and derived from GET and the path template;
+//! - `schemas` next to the methods adds component schemas.
 
 use std::sync::OnceLock;
 
@@ -30,7 +29,7 @@ use crate::protocol::catalog::TableDefinition;
 use crate::protocol::catalog::settings::{Kind, SETTINGS, SettingInfo};
 
 impl Endpoint {
-    /// The description of this API.
+    /// Serves the OpenAPI document.
     pub const OPENAPI: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -64,7 +63,7 @@ async fn show(call: &Call<'_>) -> Answer {
     Ok(response)
 }
 
-/// The whole document.
+/// Builds the complete OpenAPI document.
 pub fn document() -> Value {
     let mut short = read(include_str!("openapi.json"));
     for endpoint in Endpoint::ALL {
@@ -99,7 +98,7 @@ pub fn document() -> Value {
     document
 }
 
-/// Turns the description of a GET into that of a HEAD, whose answers have no bodies.
+/// Derives a HEAD operation from a GET operation by removing the response bodies.
 fn headers_only(get: &Value) -> Value {
     let mut head = get.clone();
     let text = |key: &str| get[key].as_str().unwrap_or_default();
@@ -117,12 +116,12 @@ fn component(kind: &str, name: &str) -> Value {
     json!({"$ref": format!("#/components/{kind}/{name}")})
 }
 
-/// Reads a description in the short form.
+/// Parses an embedded OpenAPI shorthand definition.
 fn read(text: &str) -> Value {
     serde_json::from_str(text).expect("it is JSON, as a test sees to")
 }
 
-/// The member of this name, with what it has from the one that it is `like`.
+/// Returns the named member, merged with the member that it inherits from through `like`.
 fn whole_member(members: &Map<String, Value>, name: &str) -> Value {
     let mut own = members[name].clone();
     if let Some(other) = own["like"].as_str() {
@@ -133,7 +132,7 @@ fn whole_member(members: &Map<String, Value>, name: &str) -> Value {
     own
 }
 
-/// Adds what the other description says and this one does not.
+/// Recursively copies the fields of `base` that `member` does not define.
 fn add(own: &mut Value, other: Value) {
     if let (Value::Object(own), Value::Object(other)) = (own, other) {
         for (name, value) in other {
@@ -142,7 +141,7 @@ fn add(own: &mut Value, other: Value) {
     }
 }
 
-/// Expands the short form below this key.
+/// Expands the shorthand value stored under `key` into standard OpenAPI.
 fn full(key: &str, short: Value) -> Value {
     let each = |members: Map<String, Value>, full: fn(&str, Value) -> Value| {
         let said = members.iter().filter(|(_, value)| !value.is_null());
@@ -159,7 +158,7 @@ fn full(key: &str, short: Value) -> Value {
         ("responses", Value::Object(responses)) => {
             each(responses, |_, response| response_of(response))
         }
-        // Properties may have any names.
+        // Property names are arbitrary, so they must not be treated as shorthand keywords.
         ("properties", Value::Object(properties)) => each(properties, |_, schema| full("", schema)),
         ("headers", Value::Array(names)) => {
             let names = names.iter().filter_map(Value::as_str);
@@ -198,18 +197,19 @@ fn joined(lines: &[Value]) -> String {
     lines.join(" ")
 }
 
-/// The default of a table's setting as JSON; null if it has none.
+/// Returns a table setting's default as JSON, or null if it has none.
 pub fn default_of(setting: &SettingInfo) -> Value {
     let mut defaults = TableDefinition::default().to_json();
     match (defaults.remove(setting.name), setting.kind) {
         (Some(default), _) => default,
-        // The default is not shown: earlier releases do not know the setting.
+        // Serialization omits this default for compatibility with older releases. It is the first
+        // choice.
         (None, Kind::Word([first, ..])) => json!(first),
         (None, _) => Value::Null,
     }
 }
 
-/// The schema of a table's setting.
+/// Builds the JSON schema of a table setting.
 fn schema(setting: &SettingInfo) -> Value {
     let default = default_of(setting);
     // A setting without a default, or with the default `none`, may be null.

@@ -1,9 +1,8 @@
-//! Sends items with the cursor from which to go on: as one JSON document, or as lines for as long
-//! as the client reads them.
+//! Paginated responses: one JSON page with a cursor, or an NDJSON stream of pages.
 //!
-//! Promises: the last line of each part of a stream has the cursor that covers everything before
-//! it; a client that does not read, or has used up its limits, is cut off and can go on from there;
-//! a client whose key has ended gets nothing more.
+//! Guarantees: each page of a stream ends with a cursor line that covers everything before it. A
+//! client that stalls or stays over its rate limit is disconnected and can resume from that cursor.
+//! A stream stops when its access key expires or is revoked.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,10 +27,10 @@ use crate::node::Node;
 
 pub const NDJSON: &str = "application/x-ndjson";
 
-/// How long a client may read nothing of a stream: after that the page in memory is dropped. The
-/// client goes on with its last cursor.
+/// How long a client may stop reading a stream before its buffered page is dropped. It can resume
+/// from its last cursor.
 const MAX_STALL: Duration = Duration::from_secs(60);
-/// How often a stream waits for room at a busy node before it ends with its last cursor.
+/// How many times a stream retries admission on a busy node before it ends.
 const MAX_WAITS: usize = 30;
 
 #[derive(Serialize)]
@@ -40,20 +39,20 @@ struct Document<'a, C> {
     cursor: C,
 }
 
-/// The last line of each part of a stream.
+/// The line that ends each page of an NDJSON stream.
 #[derive(Serialize)]
 struct Mark<C> {
     cursor: C,
 }
 
-/// Whether the client wants a stream of lines, or one document.
+/// Returns true if the client prefers NDJSON to JSON. Fails with 406 if it accepts neither.
 pub fn streams(parts: &Parts, advice: &str) -> Result<bool, Problem> {
     let form = accept::best(&parts.headers, &[JSON, NDJSON]);
     let form = form.ok_or_else(|| Problem::new(Code::NotAcceptable, advice))?;
     Ok(form == NDJSON)
 }
 
-/// The items as one document.
+/// Serializes items and their cursor as one JSON document.
 pub fn document<'a>(items: impl Iterator<Item = Item<'a>>, cursor: impl Serialize) -> Bytes {
     let items: Vec<Item<'a>> = items.collect();
     let count = items.len();
@@ -62,7 +61,7 @@ pub fn document<'a>(items: impl Iterator<Item = Item<'a>>, cursor: impl Serializ
     text.into()
 }
 
-/// The items as lines, one for each.
+/// Serializes items as NDJSON, one per line, followed by a cursor line.
 pub fn lines<'a>(items: impl Iterator<Item = Item<'a>>, cursor: impl Serialize) -> Bytes {
     let mut text = Vec::new();
     for item in items {
@@ -74,7 +73,7 @@ pub fn lines<'a>(items: impl Iterator<Item = Item<'a>>, cursor: impl Serialize) 
     text.into()
 }
 
-/// The response with this body.
+/// Builds a response with the JSON or NDJSON content type that matches `body`.
 pub fn answer(body: Sent) -> Response<Sent> {
     let form = match body {
         Sent::Lines(_) => NDJSON,
@@ -87,24 +86,25 @@ pub fn answer(body: Sent) -> Response<Sent> {
     response
 }
 
-/// A stream to a client.
+/// The sending side of an NDJSON response, which enforces authorization and limits for each page.
 pub struct Stream {
     pub service: Arc<Node>,
     pub gate: Arc<Gate>,
     pub share: Share,
     pub standing: Standing,
-    /// The name of the list, for the log.
+    /// Describes the stream in log messages.
     pub what: String,
     pub sent: mpsc::Sender<Bytes>,
 }
 
 impl Stream {
-    /// Sends lines with this many items. Returns whether the client took them.
+    /// Sends one page of `items` items. Returns false if the client has disconnected, stalled or
+    /// lost authorization.
     pub async fn send(&self, lines: Bytes, items: usize) -> bool {
         self.send_in(lines, items, Room::default()).await
     }
 
-    /// Does the same with lines that may have room of their own.
+    /// Works like [`Self::send`], and holds a large-item memory reservation until the page is sent.
     pub async fn send_in(&self, lines: Bytes, items: usize, room: Room) -> bool {
         if let Err(problem) = self.standing.check(&self.service) {
             self.end(format_args!("the key does not hold any more: {:?}", problem.code()));
@@ -124,8 +124,8 @@ impl Stream {
         false
     }
 
-    /// Waits until the client's limits and this node's gate admit more; none if that takes too
-    /// long.
+    /// Waits until the rate limits and the concurrency limiter admit another page. Returns `None`
+    /// on timeout.
     pub async fn admitted(&self) -> Option<Pass<'_>> {
         let mut waits = 0;
         while self.share.admit(&self.service, usage::READ).is_err() {
@@ -141,7 +141,7 @@ impl Stream {
             if let Ok(pass) = self.gate.enter() {
                 return Some(pass);
             }
-            // After the wait or the timeout the gate is asked again.
+            // Retry admission after either a wakeup or a timeout.
             let _ = tokio::time::timeout(MAX_WAIT, room).await;
         }
         self.end("the node has no room");

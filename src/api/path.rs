@@ -1,8 +1,7 @@
-//! Path segments: percent-encoded bytes, any bytes.
+//! Splits and percent-decodes URL paths.
 //!
-//! Promises: a segment is decoded once, and a key may hold every byte from 0x00
-//! to 0xff, `/` written as `%2F`. Splitting comes before decoding, so an encoded
-//! slash never starts a segment.
+//! Guarantees: each segment is decoded exactly once, and a key may contain any byte, with `/`
+//! written as `%2F`. Paths are split before decoding, so an encoded slash is never a separator.
 
 use std::borrow::Cow;
 use std::ops::Deref;
@@ -12,14 +11,14 @@ pub use kinfold_client::path::{item_path, segment};
 use super::problem::{Code, Problem};
 use crate::protocol::id::{MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES};
 
-/// The hint for a slash that was not encoded.
+/// Advice appended to errors that an unescaped slash in a key may have caused.
 pub const SLASH_HINT: &str = "a '/' that belongs to a key is written %2F";
 
-/// How many segments of a path are kept: one more than the longest path of the API has (an
-/// operation on an item with a sort key), so that a longer path is never taken for it.
+/// Maximum number of path segments parsed. This is one more than the longest route (an operation on
+/// an item with a sort key), so that a longer path never matches it.
 const MAX_SEGMENTS: usize = 8;
 
-/// Some segments of a path.
+/// The raw segments of a URL path, stored without allocation.
 #[derive(Clone, Copy, Debug)]
 pub struct Segments<'a> {
     first: [&'a str; MAX_SEGMENTS],
@@ -36,7 +35,7 @@ impl<'a> Deref for Segments<'a> {
 }
 
 impl Segments<'_> {
-    /// The segments in this range.
+    /// Returns the segments in `range`.
     pub fn at(mut self, places: std::ops::Range<usize>) -> Self {
         assert!(places.end <= self.len(), "the path is as long as that");
         self.end = self.begin + places.end;
@@ -45,14 +44,14 @@ impl Segments<'_> {
     }
 }
 
-/// The raw segments of a path, without its leading slash. Only the first ones are kept: one more
-/// than any path of the API has.
+/// Splits a path into raw segments, ignoring the leading slash and any segments beyond
+/// `MAX_SEGMENTS`.
 pub fn segments(path: &str) -> Segments<'_> {
     let mut first = [""; MAX_SEGMENTS];
     let mut end = 0;
     let mut rest = Some(path.strip_prefix('/').unwrap_or(path));
     while let Some(text) = rest.filter(|_| end < MAX_SEGMENTS) {
-        // Segments are short, and a word-wise search would take longer to set up than to run.
+        // Segments are short, so a plain byte scan is faster than setting up `memchr`.
         let slash = text.bytes().position(|byte| byte == b'/');
         first[end] = slash.map_or(text, |slash| &text[..slash]);
         rest = slash.map(|slash| &text[slash + 1..]);
@@ -61,8 +60,7 @@ pub fn segments(path: &str) -> Segments<'_> {
     Segments { first, begin: 0, end }
 }
 
-/// The decoded bytes of a segment, or of a part of a query. They are borrowed if nothing was
-/// encoded.
+/// Percent-decodes a path segment or query component. Borrows the input if it has no escapes.
 pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     if !segment.as_bytes().contains(&b'%') {
         return Ok(Cow::Borrowed(segment.as_bytes()));
@@ -89,7 +87,7 @@ pub fn decode(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     Ok(Cow::Owned(bytes))
 }
 
-/// The decoded text of a segment, or of a part of a query; none when it is not UTF-8.
+/// Percent-decodes a path segment or query component as text. Returns `None` if it is not UTF-8.
 pub fn text(segment: &str) -> Result<Option<Cow<'_, str>>, Problem> {
     Ok(match decode(segment)? {
         Cow::Borrowed(_) => Some(Cow::Borrowed(segment)),
@@ -97,17 +95,17 @@ pub fn text(segment: &str) -> Result<Option<Cow<'_, str>>, Problem> {
     })
 }
 
-/// The decoded name in a segment; none when it is not UTF-8, and so cannot be a valid name.
+/// Percent-decodes a segment into an owned string. Returns `None` if it is not UTF-8.
 pub fn name(segment: &str) -> Result<Option<String>, Problem> {
     Ok(text(segment)?.map(Cow::into_owned))
 }
 
-/// A partition key: 1..=2048 bytes.
+/// Decodes a partition key and checks that it has 1 to 2048 bytes.
 pub fn partition_key(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     key(segment, "partition key", MAX_PARTITION_KEY_BYTES)
 }
 
-/// A sort key: 1..=1024 bytes.
+/// Decodes a sort key and checks that it has 1 to 1024 bytes.
 pub fn sort_key(segment: &str) -> Result<Cow<'_, [u8]>, Problem> {
     key(segment, "sort key", MAX_SORT_KEY_BYTES)
 }
@@ -118,12 +116,12 @@ fn key<'a>(segment: &'a str, what: &str, max_bytes: usize) -> Result<Cow<'a, [u8
     Ok(key)
 }
 
-/// Refuses bytes that cannot be a partition key.
+/// Rejects a partition key that is empty or too long.
 pub fn check_partition_key(key: &[u8]) -> Result<(), Problem> {
     check_key(key, "partition key", MAX_PARTITION_KEY_BYTES)
 }
 
-/// Refuses bytes that cannot be a sort key.
+/// Rejects a sort key that is empty or too long.
 pub fn check_sort_key(key: &[u8]) -> Result<(), Problem> {
     check_key(key, "sort key", MAX_SORT_KEY_BYTES)
 }
@@ -143,9 +141,9 @@ fn check_key(key: &[u8], what: &str, max_bytes: usize) -> Result<(), Problem> {
     Ok(())
 }
 
-/// The beginning of a text, for messages.
+/// Truncates client-supplied text at a character boundary, for error messages and logs.
 pub fn shorten(text: &str) -> &str {
-    /// This is enough to recognize the text.
+    /// Long enough to recognize the input in a message.
     const MAX_SHOWN_BYTES: usize = 80;
     let end = (0..=text.len().min(MAX_SHOWN_BYTES))
         .rev()

@@ -1,10 +1,12 @@
-//! Errors as clients see them, with a table that gives the status and title for each code.
+//! Client-facing errors, and the HTTP status and title of each error code.
 //!
 //! Every error is `application/problem+json` (RFC 9457) with `type`, `title`, `status`, `detail`
-//! and a stable `code`. Promises: a published code keeps its meaning; the detail says what the
-//! client can do; the answer to a write says in `stored` whether anything may have been stored.
-//! Proxies and retrying clients see only the status: 503 and 429 mean that nothing was done and
-//! carry `Retry-After`, while 504 means that a write may have been stored, and has none.
+//! and a stable `code`.
+//!
+//! Guarantees: a released code never changes its meaning. `detail` says what the client can do. For
+//! a write, `stored` says whether it may have been applied. The status alone is enough to decide on
+//! a retry: 503 and 429 mean that nothing was done and carry `Retry-After`, whereas 504 means that
+//! a write may have been applied and does not.
 
 mod admin;
 
@@ -22,11 +24,11 @@ use super::Body;
 use crate::protocol::effect::StoreError;
 use crate::protocol::message::Refusal;
 
-/// The value of `Retry-After`, in seconds: the smallest whole number, since these conditions (a
-/// full queue, a node that is coming up) pass within moments.
+/// The default `Retry-After` value. It is the minimum, because conditions such as a full queue or a
+/// starting node clear quickly.
 const RETRY_AFTER_SECONDS: &str = "1";
 
-/// The stable codes.
+/// The stable, machine-readable error codes of the HTTP API.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Code {
     BadRequest,
@@ -85,7 +87,7 @@ pub enum Code {
     ReconcileFailed,
     StorageFailed,
     QuorumUnmet,
-    /// A quorum that was not met by a write, which some replica may have stored.
+    /// A write missed its quorum, but some replicas may have stored it.
     QuorumUnmetOfWrite,
     Overloaded,
     NotReady,
@@ -95,7 +97,7 @@ pub enum Code {
 }
 
 impl Code {
-    /// The table: status, code and title.
+    /// Returns this error's HTTP status, code string and title.
     pub fn row(self) -> (StatusCode, &'static str, &'static str) {
         use StatusCode as S;
         match self {
@@ -257,24 +259,23 @@ impl Code {
     }
 }
 
-/// The code of a response that is a problem, for the access log and metrics; and the missing grant,
-/// if there is one.
+/// A response extension with the error code and any missing grant, for logs and metrics.
 #[derive(Clone, Debug)]
 pub struct ProblemCode(pub &'static str, pub Option<String>);
 
-/// What happened to a write that was not acknowledged.
+/// Whether a failed write may still have been applied.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stored {
     No,
-    /// Some replica may have stored it, and may send it to the others.
+    /// A replica may have stored the write and may propagate it.
     Maybe,
 }
 
-/// An error for the client.
+/// An HTTP API error, sent as `application/problem+json` (RFC 9457).
 #[derive(Debug)]
 pub struct Problem {
     code: Code,
-    /// None: the request was no write.
+    /// Whether the write may have been applied; `None` for reads.
     stored: Option<Stored>,
     detail: String,
     headers: Vec<(HeaderName, HeaderValue)>,
@@ -282,7 +283,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// A problem; `detail` says what is wrong and what the client can do.
+    /// Creates an error. `detail` should say what is wrong and what the client can do.
     pub fn new(code: Code, detail: impl Display) -> Self {
         Problem {
             code,
@@ -293,66 +294,67 @@ impl Problem {
         }
     }
 
-    /// 400 `bad_request`.
+    /// Creates a 400 `bad_request` error.
     pub fn bad_request(detail: impl Display) -> Self {
         Self::new(Code::BadRequest, detail)
     }
 
-    /// 404 `not_found`.
+    /// Creates a 404 `not_found` error.
     pub fn not_found(detail: impl Display) -> Self {
         Self::new(Code::NotFound, detail)
     }
 
-    /// 404 `no_such_table`.
+    /// Creates a 404 `no_such_table` error.
     pub fn no_such_table() -> Self {
         Self::from(Refusal::NoSuchTable)
     }
 
-    /// 404 `no_such_reconciler`.
+    /// Creates a 404 `no_such_reconciler` error.
     pub fn no_such_reconciler() -> Self {
         Self::from(crate::node::AdminError::NoSuchReconciler)
     }
 
-    /// 405 with the methods that the path has.
+    /// Creates a 405 error with an `Allow` header.
     pub fn method_not_allowed(allow: &'static str, detail: impl Display) -> Self {
         Self::new(Code::MethodNotAllowed, detail).with(ALLOW, HeaderValue::from_static(allow))
     }
 
-    /// 413. The connection is closed after it, because the rest of the body will not be read.
+    /// Creates a 413 error that closes the connection, because the rest of the body will not be
+    /// read.
     pub fn body_too_large(detail: impl Display) -> Self {
         Self::new(Code::TooLarge, detail).with(CONNECTION, HeaderValue::from_static("close"))
     }
 
-    /// The problem's code.
+    /// Returns the error code.
     pub fn code(&self) -> Code {
         self.code
     }
 
-    /// Puts these words before the detail.
+    /// Prepends `prefix` to the detail message.
     pub fn with_prefix(mut self, words: impl Display) -> Self {
         self.detail = format!("{words}{}", self.detail);
         self
     }
 
-    /// Changes the code.
+    /// Replaces the error code.
     pub fn under(mut self, code: Code) -> Self {
         self.code = code;
         self
     }
 
-    /// Notes that the write may have been stored.
+    /// Marks the failed write as possibly applied.
     pub fn perhaps_stored(mut self) -> Self {
         self.stored = Some(Stored::Maybe);
         self
     }
 
-    /// Whether the write may have been stored.
+    /// Returns true if the failed write may have been applied.
     pub fn may_be_stored(&self) -> bool {
         matches!(self.stored, Some(Stored::Maybe))
     }
 
-    /// Prepares the problem for a request of this method. Only answers to writes say whether
-    /// something may have been stored.
+    /// Sets the `stored` field for the request's method: omitted for reads, and `no` by default for
+    /// writes.
     pub fn to(mut self, method: &Method) -> Self {
         self.stored = match *method {
             Method::GET | Method::HEAD => None,
@@ -361,29 +363,29 @@ impl Problem {
         self
     }
 
-    /// Adds a header.
+    /// Adds a response header.
     pub fn with(mut self, name: HeaderName, value: HeaderValue) -> Self {
         self.headers.push((name, value));
         self
     }
 
-    /// Adds a member to the problem's JSON.
+    /// Adds a field to the JSON body.
     pub fn with_member(mut self, name: &str, value: Value) -> Self {
         self.members.insert(name.to_owned(), value);
         self
     }
 
-    /// What went wrong, and what the client can do.
+    /// Returns the human-readable detail message.
     pub fn detail(&self) -> &str {
         &self.detail
     }
 
-    /// The problem as JSON.
+    /// Returns the error body as JSON.
     pub fn document(&self) -> Value {
         Value::Object(self.as_members())
     }
 
-    /// The members of the problem's JSON.
+    /// Returns the fields of the JSON error body.
     pub fn as_members(&self) -> Map<String, Value> {
         let (status, code, title) = self.code.row();
         let mut body = Map::new();
@@ -403,12 +405,12 @@ impl Problem {
         body
     }
 
-    /// The response.
+    /// Converts the error to an HTTP response.
     pub fn into_response(self) -> Response<Body> {
         self.into_response_with(b"")
     }
 
-    /// The response, with these further members, which are already JSON.
+    /// Converts the error to an HTTP response, appending already serialized JSON fields.
     pub fn into_response_with(self, more: &[u8]) -> Response<Body> {
         let (status, code, _) = self.code.row();
         let mut text = self.document().to_string().into_bytes();
@@ -458,7 +460,7 @@ impl From<Refusal> for Problem {
         };
         let problem = Problem::new(code, &refusal);
         match &refusal {
-            // A failed commit may still be on the disk.
+            // A commit that reported an I/O error may still have reached the disk.
             Refusal::QuorumUnmet { may_be_stored: true, .. }
             | Refusal::Storage(StoreError::Corrupt(_) | StoreError::Io(_)) => {
                 problem.perhaps_stored()

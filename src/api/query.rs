@@ -1,32 +1,30 @@
-//! Query parameters: each must be known, and may occur only once.
+//! Strict parsing of query parameters.
 //!
-//! Promises: a parameter that the path does not have, a repeated one and one that cannot be decoded
-//! are refused and named.
+//! Unknown, repeated and undecodable parameters are rejected with an error that names them.
 
 use super::path;
 use super::problem::{Code, Problem};
 use crate::protocol::catalog::TableDefinition;
 use crate::table_spec::quorum_size;
 
-/// How long a request waits for its quorum by default, in milliseconds: well above a hedge and a
-/// retry on a busy machine, and below the time after which most clients give up (10 s and more).
+/// Default timeout for reaching a quorum. It allows for a hedged request and a retry on a busy
+/// host, and is below typical client timeouts of 10 s or more.
 pub const DEFAULT_TIMEOUT_MS: u64 = 5_000;
-/// How long a change of a table or reconciler waits by default, in milliseconds: nodes that lack a
-/// module fetch and compile it in that time.
+/// Default timeout for a table or reconciler change, which includes the time for nodes to fetch and
+/// compile a module.
 pub const DEFAULT_CHANGE_TIMEOUT_MS: u64 = 10_000;
-/// The longest wait that a client can ask for, in milliseconds: a request holds its value in memory
-/// meanwhile.
+/// Maximum timeout that a client may request. A waiting request holds its value in memory.
 pub const MAX_TIMEOUT_MS: u64 = 60_000;
 
-/// The parameters of one request.
+/// The decoded query parameters of a request.
 #[derive(Debug)]
 pub struct Query(Vec<(String, Vec<u8>)>);
 
-/// Parameters that are parts of keys, and may be any bytes; all others are text.
+/// Parameters that hold key bytes. All others must be UTF-8.
 const BYTES: [&str; 3] = ["prefix", "start", "end"];
 
 impl Query {
-    /// Parses a query that may only have these parameters.
+    /// Parses a query string, rejecting parameters that are not in `allowed`.
     pub fn parse(query: Option<&str>, known: &[&str]) -> Result<Self, Problem> {
         let mut parameters: Vec<(String, Vec<u8>)> = Vec::new();
         for part in query.unwrap_or_default().split('&').filter(|part| !part.is_empty()) {
@@ -55,19 +53,19 @@ impl Query {
         Ok(Query(parameters))
     }
 
-    /// The value of a parameter.
+    /// Returns a parameter as text, or `None` if it is absent or not UTF-8.
     pub fn get(&self, name: &str) -> Option<&str> {
         self.bytes(name).and_then(|value| std::str::from_utf8(value).ok())
     }
 
-    /// The value of a parameter that may be any bytes.
+    /// Returns a parameter's decoded bytes, or `None` if it is absent.
     pub fn bytes(&self, name: &str) -> Option<&[u8]> {
         let mut given = self.0.iter();
         let (_, value) = given.find(|(given, _)| given == name)?;
         Some(value)
     }
 
-    /// How long the client wants to wait; `default_ms` if it does not say.
+    /// Parses the `timeout_ms` parameter, which defaults to `default_ms`.
     pub fn timeout_ms(&self, default_ms: u64) -> Result<u64, Problem> {
         let Some(text) = self.get("timeout_ms") else {
             return Ok(default_ms);
@@ -80,7 +78,7 @@ impl Query {
         })
     }
 
-    /// A parameter that is `true` or `false`.
+    /// Parses a boolean parameter, which defaults to false.
     pub fn flag(&self, name: &str) -> Result<bool, Problem> {
         match self.get(name) {
             None | Some("false") => Ok(false),
@@ -93,7 +91,8 @@ impl Query {
     }
 }
 
-/// A number that consists only of digits: `parse` would also accept a sign.
+/// Parses a decimal number. Returns `None` for anything but digits; `str::parse` would also accept
+/// a sign.
 pub fn number(text: &str) -> Option<u64> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
     is_plain.then(|| text.parse().ok()).flatten()
@@ -107,7 +106,7 @@ fn not_text() -> Problem {
     Problem::bad_request("a query parameter is not UTF-8")
 }
 
-/// How many replicas a request needs, and how long it waits for them.
+/// A request's read and write quorums, strict or sloppy mode, and timeout.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Quorum {
     pub r: u32,
@@ -117,16 +116,16 @@ pub struct Quorum {
 }
 
 impl Quorum {
-    /// The parameters that set a quorum.
+    /// The query parameters that set quorum options.
     pub const PARAMETERS: [&'static str; 4] = ["r", "w", "quorum", "timeout_ms"];
 
-    /// The quorum of a request; the table's settings where the request has none.
+    /// Parses quorum options from a query, defaulting to the table's settings.
     pub fn of(query: &Query, table: &TableDefinition) -> Result<Self, Problem> {
         let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
         Self::said(|name| query.get(name), timeout_ms, table)
     }
 
-    /// The quorum, from values that `get` returns.
+    /// Parses quorum options from the parameter lookup `get`, defaulting to the table's settings.
     pub fn said<'a>(
         get: impl Fn(&str) -> Option<&'a str>,
         timeout_ms: u64,
@@ -135,8 +134,8 @@ impl Quorum {
         let n = table.n;
         let count = |name: &str, default: crate::protocol::catalog::QuorumSize| {
             let Some(text) = get(name) else {
-                // Definitions are checked when they are made. If an unchecked one came from
-                // elsewhere, all replicas are the safe choice.
+                // Table definitions are validated on creation. If an invalid quorum appears anyway,
+                // requiring all replicas is safe.
                 return Ok(default.resolve(n).unwrap_or(n));
             };
             quorum_size(text).and_then(|size| size.resolve(n)).ok_or_else(|| {

@@ -1,7 +1,7 @@
-//! `/v1/reconcilers`: uploads, lists, returns, rolls back and deletes modules.
+//! `/v1/reconcilers`: uploads, lists, downloads, rolls back and deletes modules.
 //!
-//! Promises: a change that is answered 200, 201 or 204 is durable on a majority of the layout's
-//! nodes; a module's figures and its quarantine are those of the node that answers.
+//! Guarantees: a change that returns 200, 201 or 204 is durable on a majority of the layout's
+//! nodes. Module statistics and quarantine status are local to the responding node.
 
 mod endpoints;
 
@@ -23,10 +23,10 @@ use crate::protocol::catalog::{
 };
 use crate::table_spec;
 
-/// The largest module, in bytes. The built-ins have some hundred kilobytes; every node compiles
-/// each module, and gets it in one message.
+/// Maximum upload size. Every node compiles each module and receives it in one message. The
+/// built-ins are a few hundred kilobytes.
 pub const MAX_MODULE_BYTES: u64 = 8 << 20;
-/// The longest body that is JSON, in bytes.
+/// Maximum size of a JSON request body.
 const MAX_JSON_BYTES: u64 = 4 << 10;
 
 const WASM: &str = "application/wasm";
@@ -35,12 +35,13 @@ const JSON: &str = "application/json";
 pub(super) fn kind(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::Reconciler => "reconciler",
-        // For programs that know two kinds; `strict_only` and `editable` tell them apart.
+        // Existing clients know only two kinds. The `strict_only` and `editable` fields distinguish
+        // these three.
         ModuleKind::DataType | ModuleKind::StrictType | ModuleKind::EditedType => "data-type",
     }
 }
 
-/// The result of the law check.
+/// Converts a module's law check result to JSON.
 pub(super) fn laws(lawfulness: &Lawfulness) -> Value {
     match lawfulness {
         Lawfulness::NoCounterexample { cases } => json!({
@@ -69,7 +70,7 @@ fn digest_text(digest: Option<Digest>) -> Value {
     digest.map_or(Value::Null, |digest| json!(digest.to_string()))
 }
 
-/// A module's figures on this node.
+/// Returns a module's statistics and quarantine status on this node as JSON.
 fn health(
     service: &Node,
     catalog: &Catalog,
@@ -98,7 +99,7 @@ fn health(
     document
 }
 
-/// A module's last failure, and the item that it failed on.
+/// Converts a module failure to JSON, including the affected item's path.
 fn describe_failure(catalog: &Catalog, failure: &LastFailure) -> Value {
     let (_, partition_key, sort_key) = failure.key.parts();
     let table = catalog.table(&failure.table);
@@ -130,7 +131,8 @@ fn describe_module(module: &ModuleInfo, health: &Value) -> Value {
     })
 }
 
-/// A reconciler: its current module, the earlier ones, its history, and the tables that use it.
+/// Converts a reconciler to JSON: its current and earlier modules, its history and the tables that
+/// use it.
 fn describe(
     service: &Node,
     catalog: &Catalog,
@@ -188,7 +190,7 @@ fn describe(
     document
 }
 
-/// `GET /v1/reconcilers`.
+/// Handles `GET /v1/reconcilers`.
 fn list(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let catalog = service.catalog();
@@ -200,7 +202,7 @@ fn list(service: &Node, call: &Call<'_>) -> Answer {
     Ok(super::json(StatusCode::OK, &json!({ "reconcilers": reconcilers })))
 }
 
-/// `GET`, `PUT` and `DELETE` of `/v1/reconcilers/{name}`.
+/// Handles `GET`, `PUT` and `DELETE /v1/reconcilers/{name}`.
 async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     let name = path::name(name)?;
     match call.parts.method {
@@ -254,7 +256,8 @@ fn get(service: &Node, name: Option<String>, call: &Call<'_>) -> Answer {
     Ok(response)
 }
 
-/// Whether the client takes a module that breaks a law.
+/// Returns true if the upload has `accept=unlawful`, which admits a module that fails the law
+/// check.
 fn accepts_unlawful(query: &Query) -> Result<bool, Problem> {
     match query.get("accept") {
         None => Ok(false),
@@ -316,8 +319,8 @@ async fn put(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     ))
 }
 
-/// `POST /v1/reconcilers/{name}/rollback` with `{"digest"}`, or with `{}` for the module that was
-/// current before.
+/// Handles `POST /v1/reconcilers/{name}/rollback`. The body names a `digest`, or is `{}` for the
+/// previous version.
 async fn roll_back(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;

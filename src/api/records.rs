@@ -1,8 +1,9 @@
-//! `POST /v1/tables/{table}/records`: a table's history as the groups keep it, for backups.
+//! `POST /v1/tables/{table}/records`: reads a strict table's raw history records, for backups.
 //!
-//! Without a body the answer is a [`Settled`]. With the places of a reader in all groups, as a JSON list, it has
-//! the records behind them, by their groups. Both are in postcard, and are no contract: `kinfold backup` is of
-//! the nodes' release. Other readers have `changes?every=true`.
+//! With an empty body, it returns a [`HistoryWatermark`]. With a JSON array of one position per
+//! Raft group, it returns each group's later records. Responses are postcard-encoded and unstable,
+//! so `kinfold backup` must match the nodes' release. Other consumers should use
+//! `changes?every=true`.
 
 use hyper::Response;
 use serde::{Deserialize, Serialize};
@@ -18,20 +19,21 @@ use crate::protocol::groups::derivations;
 use crate::protocol::strict::derived::Shelf;
 use crate::protocol::strict::request::Version;
 
-/// The longest body, in bytes: a number for each partition of the largest ring.
+/// Maximum request body size, enough for one position per partition of the largest ring.
 const MAX_BYTES: u64 = 2 << 20;
 
-/// Where a history ends that has a record of everything that any reader has seen before the request.
+/// A position in a table's history that covers every write visible to any reader before the
+/// request.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Settled {
-    /// Which history this is.
+    /// The key prefix that identifies this history.
     pub shelf: Shelf,
-    /// The place in each group.
+    /// The end of the history in each Raft group.
     pub ends: Vec<Version>,
 }
 
 impl Endpoint {
-    /// The records of a history.
+    /// Reads a table's history records for a backup.
     pub const RECORDS: Self = Endpoint {
         methods: "POST",
         about: About::Items,

@@ -1,4 +1,4 @@
-//! Request ids: each answer has its request's id, which is the client's own or a new one.
+//! Assigns the `X-Request-Id` of each response, reusing the client's id if it sent one.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -8,25 +8,24 @@ use hyper::header::HeaderValue;
 
 use super::headers::{self, RequestHeaders};
 
-/// The longest request id that is accepted from a client, in bytes: the log writes it on every
-/// line.
+/// Maximum length of a client-supplied request id, which appears in every log line for the request.
 const MAX_REQUEST_ID_BYTES: usize = 128;
 /// The length of the largest u64 in decimal.
 const MAX_NUMBER_DIGITS: usize = 20;
 
-/// Makes a node's request ids: each has the node's name, its start, and a number.
+/// Generates request ids from the node's name, its start time and a sequence number.
 pub(super) struct RequestIds {
     prefix: String,
     given: AtomicU64,
 }
 
 impl RequestIds {
-    /// Makes ids with this prefix.
+    /// Creates a generator whose ids start with `prefix`.
     pub fn new(prefix: String) -> Self {
         RequestIds { prefix, given: AtomicU64::new(0) }
     }
 
-    /// The client's own id if it is valid, else a new one.
+    /// Returns the client's request id if it is valid, and otherwise generates one.
     pub fn of(&self, said: RequestHeaders, headers: &HeaderMap) -> HeaderValue {
         let is_sane = |id: &&HeaderValue| {
             let mut bytes = id.as_bytes().iter();
@@ -43,13 +42,13 @@ impl RequestIds {
         let mut id = Vec::with_capacity(self.prefix.len() + number.len());
         id.extend_from_slice(self.prefix.as_bytes());
         id.extend_from_slice(number);
-        // The prefix has only letters, digits, dots, hyphens and underscores, which a header can
-        // hold.
+        // The prefix contains only letters, digits, dots, hyphens and underscores, so the header
+        // value is valid.
         HeaderValue::from_maybe_shared(Bytes::from(id)).unwrap_or(HeaderValue::from_static("?"))
     }
 }
 
-/// A number in decimal. Every request needs one, so this avoids the cost of `format!`.
+/// Formats a number without the overhead of `format!`, because this runs for every request.
 fn decimal(mut number: u64, digits: &mut [u8; MAX_NUMBER_DIGITS]) -> &[u8] {
     let mut first = digits.len();
     loop {

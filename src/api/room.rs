@@ -1,14 +1,14 @@
-//! Limits the memory for heavy items: requests for them take turns.
+//! A memory budget for requests that read large items.
 //!
-//! Blind writes make an item as large as all its versions together, many times the largest value,
-//! and its answer takes the same memory again. So a request for such an item waits for room before
-//! the item is read. Promises: heavy items and the answers made of them take at most
-//! [`MAX_ITEM_BYTES`] together, or a single one has all of it; requests get room in the order in
-//! which they asked; a request that waits holds nothing in memory. Requests for light items never
-//! wait here, nor for those that do.
+//! Blind writes accumulate siblings, so an item can be many times the maximum value size, and its
+//! response needs as much memory again. Requests for such items reserve memory before reading them.
 //!
-//! Not promised: the same for an item that this node does not store and has not met. Then only its
-//! answer waits for room.
+//! Guarantees: large items and their responses use at most [`MAX_IN_FLIGHT_BYTES`] in total, unless
+//! a single item takes the entire budget. Reservations are granted in FIFO order, and a waiting
+//! request holds no item data. Requests for small items never wait here or behind those that do.
+//!
+//! If this node does not store an item and has not seen it before, its size is unknown, so memory
+//! is reserved only for the response.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,22 +22,22 @@ use super::problem::{Code, Problem};
 use crate::clock::Stopwatch;
 use crate::protocol::message::Response as NodeResponse;
 
-/// From which size on the versions in an answer wait for room.
+/// The total sibling size at which a response needs a memory reservation.
 const HEAVY_BYTES: u64 = 1 << 20;
-/// The unit in which room is counted.
+/// The number of bytes that one semaphore permit represents.
 const UNIT_BYTES: u64 = 1 << 10;
-/// All the room that there is.
+/// The size of the memory budget, in semaphore permits.
 const UNITS: u32 = (MAX_ITEM_BYTES / UNIT_BYTES) as u32;
 
-/// The room for heavy items.
+/// The memory budget shared by requests for large items.
 #[derive(Clone)]
 pub struct Rooms(Arc<Semaphore>);
 
-/// The room of one request; none for a light item. It is given back when this is dropped.
+/// One request's share of the large-item budget, released on drop. Empty for small items.
 #[derive(Default)]
 pub struct Room(Option<OwnedSemaphorePermit>);
 
-/// An answer, with the room that it takes until hyper drops it.
+/// A response body that holds its memory reservation until hyper drops it.
 struct Housed {
     bytes: Bytes,
     _room: Room,
@@ -55,20 +55,20 @@ impl Default for Rooms {
     }
 }
 
-/// How many units this many bytes take.
+/// Converts a size to permits, capped at the entire budget.
 fn units(bytes: u64) -> u32 {
     bytes.div_ceil(UNIT_BYTES).min(UNITS.into()) as u32
 }
 
 impl Rooms {
-    /// Waits for room for an item of this size, and subtracts the time from the request's timeout.
-    /// A quarter of the timeout is left for the request itself.
+    /// Waits to reserve memory for an item, and deducts the wait from `timeout_ms`. Gives up after
+    /// three quarters of the timeout, to leave time for the request itself.
     pub async fn wait(&self, weight: u64, timeout_ms: &mut u64) -> Result<Room, Problem> {
         if weight == 0 {
             return Ok(Room::default());
         }
         let begun = Stopwatch::start();
-        // This is for the versions, and for their JSON, which takes four letters for three bytes.
+        // Reserve 2.5 times the size: once for the siblings, plus their base64 JSON encoding (4/3).
         let wanted = self.0.clone().acquire_many_owned(units(weight * 5 / 2));
         let patience = Duration::from_millis(*timeout_ms - *timeout_ms / 4);
         let Ok(Ok(room)) = timeout(patience, wanted).await else {
@@ -88,8 +88,8 @@ impl Rooms {
     }
 }
 
-/// The size of the versions in a node's answer; 0 if they are few. Only from this a node learns
-/// that an item is heavy which it does not store.
+/// Returns the total size of a response's siblings, or 0 if it is below the large-item threshold.
+/// This is how a node detects a large item that it does not store.
 pub fn weight(told: &NodeResponse) -> u64 {
     let NodeResponse::Siblings { set, .. } = told else {
         return 0;
@@ -100,13 +100,13 @@ pub fn weight(told: &NodeResponse) -> u64 {
 }
 
 impl Room {
-    /// Whether this is no room.
+    /// Returns true if no memory is reserved.
     pub fn is_none(&self) -> bool {
         self.0.is_none()
     }
 
-    /// An answer that keeps the room which it takes for as long as it exists. The rest is given
-    /// back.
+    /// Shrinks the reservation to the size of a response body and holds it until the body is
+    /// dropped.
     pub fn house(mut self, bytes: Bytes) -> Bytes {
         if let Some(room) = &mut self.0 {
             let spare = room.num_permits().saturating_sub(units(bytes.len() as u64) as usize);
@@ -122,7 +122,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    /// The room for an item, if there is enough at this moment.
+    /// Reserves memory for an item. Returns `None` if it is not available almost immediately.
     async fn finds(rooms: &Rooms, weight: u64) -> Option<Room> {
         rooms.wait(weight, &mut 4).await.ok()
     }
@@ -133,7 +133,7 @@ mod tests {
         let huge = finds(&rooms, 1 << 40).await.expect("one has room");
         assert!(finds(&rooms, 1).await.is_none());
         assert!(finds(&rooms, 0).await.is_some_and(|room| room.is_none()));
-        // The answer takes less room than the item did.
+        // The response is smaller than the item, so part of the reservation is released.
         let answer = huge.house(Bytes::from(vec![1; 10 * MIB as usize]));
         let others = finds(&rooms, 21 * MIB).await.expect("there is room");
         assert!(finds(&rooms, 2 * MIB).await.is_none());

@@ -1,25 +1,26 @@
-//! Limits log lines for which many requests have a reason.
+//! Throttles log messages that many requests can trigger.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// How often the log mentions requests that were refused for lack of room, and unknown headers: a
-/// line for each would cost more than the request.
+/// Minimum interval between messages, for example about overload. Logging every rejection would
+/// cost more than the rejection itself.
 const TELL_EVERY_MS: u64 = 1_000;
 
-/// Passes a log line now and then, and counts those that it leaves out.
+/// Allows one log message per interval and counts the suppressed ones.
 #[derive(Debug, Default)]
 pub struct Seldom {
-    /// When it last passed a line, by the monotonic clock.
+    /// The monotonic time of the last allowed message.
     told_ms: AtomicU64,
     kept_out: AtomicU64,
 }
 
 impl Seldom {
-    /// Whether to log a line; if so, how many were left out since the last one.
+    /// Returns `None` if the message should be suppressed, or else the number of messages
+    /// suppressed since the last one.
     pub fn due(&self, now_ms: u64) -> Option<u64> {
         let told_ms = self.told_ms.load(Ordering::Relaxed);
         let is_due = told_ms == 0 || now_ms.saturating_sub(told_ms) >= TELL_EVERY_MS;
-        // If two threads come at once, the second finds the changed time and stays silent.
+        // If several threads race, only the one whose compare-and-swap succeeds logs.
         let is_due = is_due
             && self
                 .told_ms

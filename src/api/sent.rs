@@ -1,7 +1,7 @@
-//! The body of a response: complete bytes, or lines that come over time.
+//! Response bodies, either fully buffered or streamed line by line.
 //!
-//! Promises: lines leave as soon as they are sent, whole; at most [`MAX_WAITING_LINES`] wait, and
-//! then the sender waits; when the client has gone, sending fails.
+//! Guarantees: streamed lines are forwarded immediately and are never split. The producer blocks
+//! once [`MAX_BUFFERED_LINES`] are queued, and gets an error if the client has disconnected.
 
 use std::convert::Infallible;
 use std::pin::Pin;
@@ -12,10 +12,10 @@ use http_body_util::Full;
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::mpsc;
 
-/// How many lines wait for a slow client.
+/// The number of lines buffered for a slow client.
 pub const MAX_WAITING_LINES: usize = 4;
 
-/// A response's body.
+/// An HTTP response body, either buffered or streamed from a channel.
 pub enum Sent {
     Whole(Full<Bytes>),
     Lines(mpsc::Receiver<Bytes>),

@@ -1,4 +1,4 @@
-//! Sibling sets as clients see them: JSON, or the raw parts as multipart/mixed.
+//! Encodes an item's siblings for clients, as JSON or `multipart/mixed`.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -11,17 +11,17 @@ use super::headers;
 use crate::protocol::expiry::NEVER_US;
 use crate::protocol::siblings::{SiblingSet, Version};
 
-/// 9999-12-31T23:59:59.999999Z: the last time that RFC 3339 can write. Later times are shown as
-/// this one.
+/// 9999-12-31T23:59:59.999999Z, the latest time that RFC 3339 can represent. Later times are
+/// clamped to it.
 const LAST_WRITABLE_US: u64 = 253_402_300_799_999_999;
 
-/// Microseconds since the epoch as RFC 3339, in UTC.
+/// Formats microseconds since the Unix epoch as an RFC 3339 timestamp in UTC.
 pub fn rfc3339(time_us: u64) -> String {
     let since = Duration::from_micros(time_us.min(LAST_WRITABLE_US));
     humantime::format_rfc3339_micros(time(since)).to_string()
 }
 
-/// An item's end as RFC 3339; none if it has no end.
+/// Formats an expiry time as RFC 3339. Returns `None` if the item never expires.
 pub fn end(ends_us: u64) -> Option<String> {
     (ends_us != NEVER_US).then(|| rfc3339(ends_us))
 }
@@ -30,7 +30,7 @@ fn time(since_epoch: Duration) -> SystemTime {
     UNIX_EPOCH + since_epoch
 }
 
-/// Bytes that are encoded in base64 while they are written.
+/// Serializes bytes as base64 without an intermediate buffer.
 #[derive(Debug)]
 pub struct Base64<'a>(pub &'a [u8]);
 
@@ -54,16 +54,17 @@ struct Sibling<'a> {
     expires: Option<String>,
     #[cfg(feature = "next-release")]
     next_release: serde_json::Value,
-    /// None for a tombstone.
+    /// The sibling's value, or `None` for a tombstone.
     value: Option<Base64<'a>>,
     written_at: String,
 }
 
-/// About how many bytes a sibling takes besides its value.
+/// The estimated encoded size of a sibling, excluding its value.
 const SIBLING_BYTES: usize = 256;
 
-/// `{"context","siblings":[{"value","content_type","written_at","dot"}]}`, in one line. The value
-/// is base64, or null for a tombstone; a sibling that expires has `expires`, too.
+/// Encodes siblings on one line as
+/// `{"context","siblings":[{"value","content_type","written_at","dot"}]}`. A value is base64, or
+/// null for a tombstone. Siblings with a TTL also have `expires`.
 pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     let siblings = set.siblings().map(|(dot, version)| Sibling {
         content_type: &version.content_type,
@@ -77,8 +78,7 @@ pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     let siblings: Vec<Sibling<'_>> = siblings.collect();
     let values = siblings.iter().filter_map(|sibling| sibling.value.as_ref());
     let values_bytes: usize = values.map(|value| value.0.len().div_ceil(3) * 4).sum();
-    // All memory is reserved at once: a large text that has to grow takes twice as much for a
-    // moment.
+    // Preallocate, because growing a large buffer briefly doubles its memory.
     let room = token.len() + values_bytes + (siblings.len() + 1) * SIBLING_BYTES;
     let mut text = Vec::with_capacity(room);
     let document = Document { context: token, siblings };
@@ -87,8 +87,8 @@ pub fn to_json(set: &SiblingSet, token: &str) -> Bytes {
     text.into()
 }
 
-/// A boundary that occurs in no value. It begins with the state's hash, so a client cannot predict
-/// it, and it is lengthened if it occurs all the same.
+/// Chooses a multipart boundary that occurs in no value. It is derived from the state hash, so it
+/// is hard to predict, and is extended on a collision.
 fn boundary(set: &SiblingSet) -> String {
     let mut boundary = format!("kinfold-{}", set.hash());
     let occurs = |boundary: &str| {
@@ -97,16 +97,16 @@ fn boundary(set: &SiblingSet) -> String {
             value.windows(boundary.len()).any(|window| window == boundary.as_bytes())
         })
     };
-    // Each round makes the boundary longer, so that in the end it occurs in no value.
+    // The loop terminates, because the boundary eventually outgrows every value.
     while occurs(&boundary) {
         boundary.push('x');
     }
     boundary
 }
 
-/// The raw parts (RFC 2046): each with its `Content-Type`, `Kinfold-Dot` and
-/// `Kinfold-Written-At`; a tombstone is an empty part with
-/// `Kinfold-Tombstone: true`. Returns the content type and the body.
+/// Encodes siblings as `multipart/mixed` (RFC 2046), and returns the content type and body. Each
+/// part has `Content-Type`, `Kinfold-Dot` and `Kinfold-Written-At`. A tombstone is an empty part
+/// with `Kinfold-Tombstone: true`.
 pub fn to_multipart(set: &SiblingSet) -> (String, Bytes) {
     let boundary = boundary(set);
     let values = set.siblings().filter_map(|(_, version)| version.value.as_ref());
@@ -136,7 +136,7 @@ fn put_part_headers(body: &mut BytesMut, version: &Version) {
         return;
     }
     body.put_slice(b"Content-Type: ");
-    // The type is checked like a header, so that a stored type cannot forge another header.
+    // Validate the stored content type to prevent header injection.
     body.put_slice(headers::content_type(&version.content_type).as_bytes());
     body.put_slice(b"\r\n");
 }
@@ -166,7 +166,7 @@ mod tests {
             expires: None,
         };
         let dot = Dot { actor, counter: 1 };
-        // The hash covers dots, not values, so that a client could know the boundary in this test.
+        // The state hash covers dots but not values, so the test can predict the boundary.
         let plain = SiblingSet::delta(&Context::new(), dot, version(Bytes::new()));
         let first = boundary(&plain);
         let hostile = SiblingSet::delta(&Context::new(), dot, version(first.clone().into()));

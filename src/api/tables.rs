@@ -1,10 +1,11 @@
-//! `/v1/tables`: reads, makes, changes and deletes tables at run time.
+//! `/v1/tables`: reads, creates, updates and deletes tables at runtime.
 //!
-//! A definition is the JSON form of the config file's settings, and a PUT accepts what a GET
-//! returns. A PUT has the whole definition: settings that it leaves out get their defaults. A PATCH
-//! changes the settings that it names, and `null` stands for a default. Promises: two partial
-//! changes through one node both survive; a change after which stored items could not be read is
-//! refused until it is confirmed.
+//! A definition is the JSON form of a table's config file settings, and PUT accepts the output of
+//! GET. PUT replaces the definition, resetting omitted settings to their defaults. PATCH changes
+//! only the given settings, and `null` resets one.
+//!
+//! Guarantees: concurrent PATCH requests through one node do not overwrite each other. A change
+//! that would make stored items unreadable requires confirmation.
 
 use std::future::ready;
 use std::time::Duration;
@@ -25,10 +26,10 @@ use crate::protocol::catalog::{Applied, CatalogChange, Table, TableDefinition, c
 use crate::table_changes;
 use crate::table_spec::{self, TableSpecError};
 
-/// The longest definition, in bytes: a hundred times what one takes.
+/// Maximum size of a table definition, about a hundred times a typical one.
 const MAX_DEFINITION_BYTES: u64 = 64 << 10;
 
-/// A definition with its name.
+/// Converts a table's name and definition to JSON.
 fn describe(name: &str, definition: &TableDefinition) -> Map<String, Value> {
     let mut table = Map::new();
     table.insert("name".into(), json!(name));
@@ -37,7 +38,7 @@ fn describe(name: &str, definition: &TableDefinition) -> Map<String, Value> {
 }
 
 impl Endpoint {
-    /// All tables.
+    /// Lists the tables visible to the caller.
     pub const TABLES: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -67,7 +68,7 @@ impl Endpoint {
     };
 }
 
-/// `GET /v1/tables`.
+/// Handles `GET /v1/tables`.
 fn list(service: &Node, call: &Call<'_>) -> Answer {
     Query::parse(call.parts.uri.query(), &[])?;
     let tables: Vec<Value> = service
@@ -83,7 +84,7 @@ fn list(service: &Node, call: &Call<'_>) -> Answer {
 }
 
 impl Endpoint {
-    /// The definition of a table.
+    /// Reads, creates, updates or deletes a table.
     pub const TABLE: Self = Endpoint {
         methods: "GET, HEAD, PUT, PATCH, DELETE",
         about: About::Cluster,
@@ -175,7 +176,7 @@ impl Endpoint {
     };
 }
 
-/// `GET`, `PUT`, `PATCH` and `DELETE` of `/v1/tables/{table}`.
+/// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/tables/{table}`.
 async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     let name = path::name(name)?;
     match call.parts.method {
@@ -193,8 +194,8 @@ async fn handle(service: &Node, name: &str, call: &mut Call<'_>) -> Answer {
     }
 }
 
-/// The module that folds the table's siblings at present; null for a table without a reconciler, or
-/// whose reconciler was deleted.
+/// Describes the module that currently merges the table's siblings. Returns null if the table has
+/// no reconciler or it was deleted.
 fn folds_with(table: &Table) -> Value {
     let Some(module) = &table.module else {
         return Value::Null;
@@ -214,7 +215,7 @@ fn no_name() -> Problem {
     invalid(format_args!("a table's name has {}", table_spec::NAME_RULE))
 }
 
-/// Makes a table from a whole definition, or changes some of its settings.
+/// Creates or replaces a table definition (PUT), or updates some of its settings (PATCH).
 async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["confirm", "timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
@@ -225,7 +226,7 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     {
         return Err(invalid(format_args!("name is {given}, but the path says {name:?}")));
     }
-    // A GET returns this field, too, and a PUT accepts what a GET returns.
+    // Ignore this read-only field, so that PUT accepts the output of GET.
     body.remove("folds_with");
     let named: Vec<String> = body.keys().cloned().collect();
     let _turn = turn(service, timeout_ms).await?;
@@ -256,8 +257,8 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
         let warning = check_items(service, table, &definition, is_confirmed).await?;
         warnings.extend(warning);
     }
-    // A definition that changes nothing is published all the same: an earlier attempt may have
-    // succeeded without an answer.
+    // Publish even an unchanged definition: this may be the retry of a change whose response was
+    // lost.
     let change = CatalogChange::SetTable {
         name: name.as_str().into(),
         definition: definition.clone(),
@@ -273,7 +274,7 @@ async fn set(service: &Node, name: Option<String>, call: &mut Call<'_>) -> Answe
     Ok(changed(&name, &definition, &applied, &warnings))
 }
 
-/// The answer to a change.
+/// Builds the response to a table creation or update.
 fn changed(
     name: &str,
     definition: &TableDefinition,
@@ -291,8 +292,8 @@ fn changed(
     super::json(status, &Value::Object(document))
 }
 
-/// A whole definition leaves alone what is under way with the table, unless it names that: programs
-/// define their tables whenever they start.
+/// Preserves `restoring` and `moved_to` in a PUT that omits them. Applications often redefine their
+/// tables at startup, which must not cancel a restore or migration.
 fn keep_under_way(present: &TableDefinition, body: &mut Map<String, Value>) {
     let mut present = present.to_json();
     for key in ["restoring", "moved_to"] {
@@ -302,7 +303,8 @@ fn keep_under_way(present: &TableDefinition, body: &mut Map<String, Value>) {
     }
 }
 
-/// Strict tables have no `n` of their own. One that says what is so does no harm.
+/// Removes `n` from a strict table's definition if it equals the current replica count, and rejects
+/// any other value. Strict tables have no per-table `n`.
 fn take_present_n(service: &Node, body: &mut Map<String, Value>) -> Result<(), Problem> {
     let (present, _) = service.strict_copies();
     match body.remove("n") {
@@ -315,7 +317,7 @@ fn take_present_n(service: &Node, body: &mut Map<String, Value>) -> Result<(), P
     }
 }
 
-/// Warns about settings that a whole definition has reset by leaving them out.
+/// Returns a warning if a PUT reset any settings by omitting them.
 fn warning_of_defaults(
     before: &TableDefinition,
     after: &TableDefinition,
@@ -336,7 +338,8 @@ fn warning_of_defaults(
     })
 }
 
-/// Waits for this request's turn among those that change tables through this node.
+/// Acquires the lock that serializes table changes on this node. Fails with `overloaded` on
+/// timeout.
 pub async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>, Problem> {
     let patience = Duration::from_millis(timeout_ms);
     let turn = tokio::time::timeout(patience, service.editing().lock_owned());
@@ -349,7 +352,7 @@ pub async fn turn(service: &Node, timeout_ms: u64) -> Result<OwnedMutexGuard<()>
     })
 }
 
-/// Publishes a change, and logs which client asked for it.
+/// Publishes a catalog change and records it in the audit log.
 pub async fn publish(
     service: &Node,
     call: &Call<'_>,
@@ -367,8 +370,8 @@ pub async fn publish(
     Ok(published?)
 }
 
-/// Finds out what a change means for the stored items. Refuses one that would make them unreadable,
-/// unless that is confirmed.
+/// Checks a definition change against the stored items. Rejects an unconfirmed change that would
+/// make them unreadable, and returns a warning if `n` changes.
 async fn check_items(
     service: &Node,
     table: &Table,
@@ -406,7 +409,7 @@ async fn check_items(
     }))
 }
 
-/// Checks a definition against the catalog.
+/// Validates a definition against the existing table and the catalog's reconcilers.
 fn check(
     service: &Node,
     name: &str,
@@ -458,7 +461,7 @@ fn check(
     }
 }
 
-/// Warnings about settings that are allowed but probably not intended.
+/// Returns warnings about settings that are valid but probably unintended.
 fn warnings(service: &Node, definition: &TableDefinition) -> Vec<String> {
     if definition.is_strict() {
         return warnings_of_strict(service);
@@ -492,7 +495,7 @@ fn warnings(service: &Node, definition: &TableDefinition) -> Vec<String> {
     warnings
 }
 
-/// Warnings about clusters that are small for strict tables.
+/// Returns a warning if the cluster has too few nodes to replicate strict tables fully.
 fn warnings_of_strict(service: &Node) -> Vec<String> {
     let (copies, wanted) = service.strict_copies();
     let warning = match copies {

@@ -1,6 +1,6 @@
-//! Checks what a table accepts: values, operations, or nothing yet, or no more.
+//! Checks whether a table currently accepts requests, writes, plain values or operations.
 //!
-//! Promises: a request that is refused here has changed nothing.
+//! All checks except [`ensure_not_replaced`] run before the request has any effect.
 
 use hyper::header::{ALLOW, HeaderValue};
 
@@ -9,11 +9,11 @@ use crate::node::Node;
 use crate::protocol::catalog::Table;
 use crate::protocol::catalog::settings::COPY_OF;
 
-/// The methods of an item in a table of values, and in one of a data type.
+/// The `Allow` header for items in a table of plain values.
 const ALLOW_VALUES: &str = "GET, HEAD, PUT, DELETE";
 const ALLOW_OPERATIONS: &str = "GET, HEAD, DELETE";
 
-/// The methods that an item of this table takes.
+/// Returns the HTTP methods that this table's items support.
 pub fn methods(table: &Table) -> &'static str {
     match table.is_data_type() && !table.is_edited() {
         true => ALLOW_OPERATIONS,
@@ -21,7 +21,7 @@ pub fn methods(table: &Table) -> &'static str {
     }
 }
 
-/// Refuses requests for a table that is still being filled by a restore, or from another table.
+/// Rejects requests to a table that is still being restored or copied from another table.
 pub fn anything(table: &Table) -> Result<(), Problem> {
     let Some(run) = &table.definition.restoring else {
         return Ok(());
@@ -42,7 +42,8 @@ pub fn anything(table: &Table) -> Result<(), Problem> {
     Err(Problem::new(Code::NotReady, detail))
 }
 
-/// Refuses writes to a table of the DynamoDB API, and to one whose place another one has taken.
+/// Rejects writes to a table that belongs to the DynamoDB API or has been replaced by another
+/// table.
 pub fn writes(table: &Table) -> Result<(), Problem> {
     if table.definition.schema.is_some() {
         return Err(Problem::method_not_allowed(
@@ -57,8 +58,8 @@ pub fn writes(table: &Table) -> Result<(), Problem> {
     }
 }
 
-/// Called when a write was stored, before its client is told: refuses to call it done if another
-/// table has taken this one's place meanwhile. That one may lack the write.
+/// Fails if the table was replaced while a write was in flight, because the new table may lack that
+/// write. Call this after storing the write and before acknowledging it.
 pub fn still(service: &Node, table: &Table) -> Result<(), Problem> {
     let tables = service.tables();
     let now = tables.get(&table.name).filter(|now| now.id == table.id);
@@ -84,7 +85,7 @@ fn moved(table: &Table, new: &str) -> Problem {
     Problem::new(Code::Moved, detail).with_member("moved_to", new.into())
 }
 
-/// Refuses values for a table that accepts none.
+/// Rejects a PUT if the table accepts only operations or its reconciler was deleted.
 pub fn values(table: &Table) -> Result<(), Problem> {
     if table.is_data_type() && !table.is_edited() {
         return Err(Problem::new(
@@ -95,7 +96,8 @@ pub fn values(table: &Table) -> Result<(), Problem> {
         .with(ALLOW, HeaderValue::from_static(ALLOW_OPERATIONS)));
     }
     if table.is_orphaned {
-        // The reconciler may have been a data type, whose states clients must not write.
+        // The deleted reconciler may have been a data type, whose internal state clients must not
+        // overwrite.
         return Err(Problem::new(
             Code::NotReady,
             "the table's reconciler was deleted: upload it again, or give the table another",
@@ -104,7 +106,7 @@ pub fn values(table: &Table) -> Result<(), Problem> {
     Ok(())
 }
 
-/// Refuses operations for a table that accepts none.
+/// Rejects an operation unless the table's reconciler is a data type.
 pub fn operations(table: &Table) -> Result<(), Problem> {
     if !table.is_data_type() {
         let definition = &table.definition;

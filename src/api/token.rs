@@ -1,6 +1,6 @@
-//! `Kinfold-Context`: the header with an item's context token.
+//! Encodes and parses `Kinfold-Context`, the header that carries an item's causal context.
 //!
-//! Promises: a token that cannot be used is refused with the reason, and with what to send instead.
+//! An invalid token is rejected with the reason and advice on what to send instead.
 
 use hyper::HeaderMap;
 use hyper::header::HeaderValue;
@@ -17,22 +17,22 @@ fn value(token: &[u8]) -> HeaderValue {
     HeaderValue::from_bytes(token).expect("base64url is visible ASCII")
 }
 
-/// The token of a read as a header.
+/// Encodes the causal context returned by a read as a header value.
 pub fn header_of_read(key: &ItemKey, context: &Context) -> HeaderValue {
     with_read(key, context, value)
 }
 
-/// The token of a write as a header.
+/// Encodes the causal context returned by a write as a header value.
 pub fn header_of_write(key: &ItemKey, context: &Context) -> HeaderValue {
     with_write(key, context, value)
 }
 
-/// A token as a header.
+/// Converts an encoded context token to a header value.
 pub fn header(token: &str) -> HeaderValue {
     value(token.as_bytes())
 }
 
-/// The context in a request for this item, if it has one.
+/// Parses the request's causal context for the item `key`. Returns `None` if the header is absent.
 pub fn of_request(
     said: RequestHeaders,
     headers: &HeaderMap,
@@ -52,7 +52,7 @@ pub fn of_request(
     of_text(key, token).map(Some)
 }
 
-/// The context in a token of this item.
+/// Decodes a context token. Fails if it is malformed or belongs to another item.
 pub fn of_text(key: &ItemKey, token: &str) -> Result<Context, Problem> {
     decode(key, token).map_err(refused)
 }

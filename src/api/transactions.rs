@@ -1,8 +1,10 @@
-//! Transactions: `POST /v1/transaction`, up to a hundred requests of strict tables, all or none.
+//! `POST /v1/transaction`: executes up to 100 requests on strict tables atomically.
 //!
-//! Requests and answers have the form of a [batch](super::batches), and are checked in the same way.
-//! Promises: a fault that is visible in the body or the tables' definitions refuses the whole before
-//! anything is done; a transaction that is refused says what stood in its way.
+//! Requests and responses use the [batch](super::batches) format and validation.
+//!
+//! Guarantees: an error that can be detected from the body and the table definitions rejects the
+//! transaction before anything runs. An aborted transaction reports which requests caused the
+//! abort.
 
 use bytes::Bytes;
 use hyper::header::{CONTENT_TYPE, HeaderValue};
@@ -27,15 +29,16 @@ use crate::protocol::groups::StrictItem;
 use crate::protocol::strict::request::{Ask, Attempt, Refusal, Response as NodeResponse};
 use crate::protocol::strict::transactions::{MAX_PARTS, Part, Transaction};
 
-/// The longest body, in bytes.
+/// Maximum size of a transaction's request body.
 const MAX_BYTES: u64 = 4 << 20;
-/// The longest answer, in bytes: as of a batch.
+/// Maximum size of a transaction's response, the same as for a batch.
 const MAX_ANSWER_BYTES: usize = batches::MAX_BYTES as usize;
-/// About how many requests of a transaction cost as much as a single one: the gate counts them so.
+/// For concurrency limiting, this many requests in a transaction count as one single request, which
+/// costs about the same.
 const AS_ONE: usize = 2;
 
 impl Endpoint {
-    /// Several requests at one moment.
+    /// Executes multiple requests atomically.
     pub const TRANSACTION: Self = Endpoint {
         methods: "POST",
         about: About::Items,
@@ -113,7 +116,7 @@ impl Endpoint {
     };
 }
 
-/// Answers the request.
+/// Handles `POST /v1/transaction`.
 async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> super::Answer {
     let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_TIMEOUT_MS)?;
@@ -141,7 +144,7 @@ async fn handle(service: &Node, call: &mut Call<'_>, pass: &mut Pass<'_>) -> sup
     answer(service, &checked, &used, told)
 }
 
-/// Refuses what is no transaction.
+/// Rejects a transaction that has too many requests or mixes reads and writes.
 fn check_whole(checked: &[Checked]) -> Result<(), Problem> {
     if checked.len() > MAX_PARTS {
         return Err(Problem::bad_request(format_args!(
@@ -159,8 +162,8 @@ fn check_whole(checked: &[Checked]) -> Result<(), Problem> {
     }
 }
 
-/// How the client names the transaction; none if it does not. Its writes have been hashed under the
-/// same name.
+/// Builds the transaction's deduplication identity from its item keys and write fingerprints.
+/// Returns `None` without an idempotency key.
 fn attempt(
     sent: Sent,
     name: Option<&[u8]>,
@@ -178,7 +181,7 @@ fn attempt(
     sent.attempt(&checked[0].key, name, &parts)
 }
 
-/// The request for the node.
+/// Combines the entries into one transaction request, routed to the first item's partition.
 fn whole_of(checked: &[Checked], attempt: Option<Attempt>, timeout_ms: u64) -> StrictItem {
     let parts = checked.iter().filter_map(|one| match &one.asked {
         Asked::Strict(item, _) => {
@@ -196,7 +199,7 @@ fn whole_of(checked: &[Checked], attempt: Option<Attempt>, timeout_ms: u64) -> S
     }
 }
 
-/// Turns what the node said into HTTP.
+/// Converts a transaction's result to an HTTP response.
 fn answer(service: &Node, checked: &[Checked], used: &Used, told: NodeResponse) -> super::Answer {
     let (is_done, told) = match told {
         NodeResponse::Transacted { is_done, answers } => (is_done, answers),

@@ -1,15 +1,15 @@
-//! What clients are told about things that this node does not know.
+//! Errors for tables that this node does not know.
 //!
-//! A node that has just started may not have heard of the cluster's tables yet, or may wait to
-//! make one of its config file. Promise: it never says then that there is no such table: the client would
-//! believe it.
+//! A node that has just started may not have received the catalog yet, or may be waiting to create
+//! a table from its config file. It then returns `not_ready`, because a client would treat
+//! `no_such_table` as authoritative.
 
 use super::path;
 use super::problem::{Code, Problem};
 use crate::node::Node;
 use crate::protocol::message::Refusal;
 
-/// The answer about a table that this node does not know.
+/// Returns `no_such_table`, or `not_ready` if this node's catalog may be incomplete.
 pub(super) fn no_such_table(service: &Node) -> Problem {
     match service.knows_all_tables() {
         Ok(()) => Problem::no_such_table(),
@@ -17,8 +17,8 @@ pub(super) fn no_such_table(service: &Node) -> Problem {
     }
 }
 
-/// Returns the refusal, unless it may be due to something that this node has not heard yet: the
-/// client would take it for the cluster's answer.
+/// Returns `problem` if the node is ready. Otherwise returns `not_ready`, because the error may be
+/// due to stale local state.
 pub(super) fn unless_early(service: &Node, problem: Problem) -> Problem {
     match service.readiness() {
         Ok(()) => problem,
@@ -26,8 +26,8 @@ pub(super) fn unless_early(service: &Node, problem: Problem) -> Problem {
     }
 }
 
-/// The answer about an unknown table, with a hint for a misspelt name. `segment` is the name as it
-/// stands in the path.
+/// Works like [`no_such_table`], but quotes the name to help find typos. `segment` is the
+/// percent-encoded table name.
 pub(super) fn no_table_called(service: &Node, segment: &str) -> Problem {
     let Ok(()) = service.knows_all_tables() else {
         return no_such_table(service);

@@ -1,7 +1,7 @@
-//! Conditions on an item. Conditions of writes, filters, key conditions, the legacy parameters and PartiQL all
-//! become this one tree.
+//! The condition AST, shared by write conditions, filters, key conditions, legacy parameters and
+//! PartiQL.
 //!
-//! Promises: judging never fails. Values of different types are unequal; a missing attribute is unequal to
+//! Evaluation never fails. Values of different types are unequal. A missing attribute is unequal to
 //! everything, and every other comparison with it is false.
 
 use std::borrow::Cow;
@@ -13,16 +13,16 @@ use crate::nesting::nested;
 use crate::path::Path;
 use crate::{Attributes, Value};
 
-/// What is compared.
+/// An operand of a comparison.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Operand {
     Path(Path),
     Value(Value),
-    /// The length of a string or binary, or the number of members.
+    /// `size()`: the length of a string or binary, or the number of elements in a collection.
     Size(#[serde(deserialize_with = "nested")] Box<Operand>),
 }
 
-/// How two values are compared.
+/// A binary comparison operator or function.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Comparison {
     Equal,
@@ -32,17 +32,18 @@ pub enum Comparison {
     Greater,
     AtLeast,
     BeginsWith,
-    /// The second is a part of a string or binary, or a member of a set or list.
+    /// `contains()`: the right operand is a substring of a string or binary, or an element of a set
+    /// or list.
     Contains,
-    /// The second is the name of the first one's type.
+    /// `attribute_type()`: the right operand names the type of the left.
     HasType,
 }
 
-/// Something that an item fulfils or not.
+/// A boolean expression over an item's attributes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Condition {
     Compare(Operand, Comparison, Operand),
-    /// The first is between the others, or one of them.
+    /// `a BETWEEN low AND high`, with inclusive bounds.
     Between(Operand, Operand, Operand),
     In(Operand, Vec<Operand>),
     Exists(Path),
@@ -115,12 +116,12 @@ fn contains(whole: &Value, part: &Value) -> bool {
 }
 
 impl Condition {
-    /// The opposite.
+    /// Wraps the condition in `NOT`.
     pub fn negated(self) -> Self {
         Condition::Not(Box::new(self))
     }
 
-    /// Whether the item fulfils it. Where there is no item, there are no attributes.
+    /// Returns whether the item satisfies the condition. Pass an empty map for a missing item.
     pub fn holds(&self, item: &Attributes) -> bool {
         match self {
             Condition::Compare(one, comparison, other) => comparison.holds(one, other, item),
@@ -135,7 +136,7 @@ impl Condition {
         }
     }
 
-    /// All paths that it looks at.
+    /// Returns all document paths that the condition references.
     pub fn paths(&self) -> Vec<&Path> {
         let operands = match self {
             Condition::Compare(one, _, other) => vec![one, other],
@@ -150,7 +151,7 @@ impl Condition {
         operands.into_iter().filter_map(Operand::path).collect()
     }
 
-    /// The conditions that all have to hold, however they are bracketed.
+    /// Flattens nested `AND`s into a list of conditions.
     pub fn parts(&self) -> Vec<&Condition> {
         match self {
             Condition::All(all) => all.iter().flat_map(Condition::parts).collect(),

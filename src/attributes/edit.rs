@@ -1,6 +1,7 @@
-//! One write of an item, as the leader of its group carries it out.
+//! Conditional writes to a DynamoDB item, evaluated by the Raft leader.
 //!
-//! Promises: the outcome follows from the edit, the stored item and the time; a refused edit changes nothing.
+//! Guarantees: the outcome depends only on the write, the stored item and the time. A rejected
+//! write changes nothing.
 
 use serde::{Deserialize, Serialize};
 
@@ -10,34 +11,34 @@ use crate::schema::{Index, Shape};
 use crate::update::{Change, Update};
 use crate::{Attributes, Fault, json, size_of_item};
 
-/// How many bytes one unit of writes pays for.
+/// Bytes per write capacity unit.
 const WRITE_UNIT_BYTES: usize = 1 << 10;
 
-/// A write.
+/// A conditional write to one item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Edit {
     pub shape: Shape,
     pub condition: Option<Condition>,
     pub action: Action,
     pub returns: Returns,
-    /// Whether the client wants to know the [`Cost`].
+    /// Whether the client requested the consumed capacity ([`WriteCapacity`]).
     pub counts: bool,
 }
 
-/// What it does if its condition holds.
+/// The action that a write performs if its condition is true.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Action {
     Put(Attributes),
-    /// Changes the item; if there is none, one that has these key attributes.
+    /// Updates the item, creating it from these key attributes if it does not exist.
     Update(Attributes, Update),
     Delete,
-    /// Nothing.
+    /// Only evaluates the condition.
     Check,
-    /// Gives the item the end that the table's present settings say.
+    /// Recomputes the item's expiry time from the table's current TTL setting.
     Retime,
 }
 
-/// Which attributes the client wants to see.
+/// DynamoDB's `ReturnValues`: the attributes to include in the response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum Returns {
     #[default]
@@ -48,57 +49,57 @@ pub enum Returns {
     UpdatedNew,
 }
 
-/// Units of writes, as DynamoDB would count them.
+/// Consumed write capacity units, by DynamoDB's rules.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Cost {
     pub table: usize,
-    /// By the indexes' names; without those that do not change.
+    /// Units per index name. Omits indexes that the write did not change.
     pub indexes: Vec<(String, usize)>,
 }
 
-/// What the client of an edit is told.
+/// The return values and consumed capacity of a write.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Report {
-    /// As JSON; none if there is nothing to show.
+    /// The requested attributes as JSON, or `None` if there are none.
     pub attributes: Option<String>,
     pub cost: Cost,
 }
 
-/// What becomes of the stored item.
+/// The effect of a write on the stored item.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Left {
     Same,
     Gone,
-    /// This JSON, which ends at this time, in microseconds since the Unix epoch.
+    /// The new item as JSON, and its expiry time in microseconds since the Unix epoch.
     Item(String, Option<u64>),
 }
 
-/// What comes of an edit.
+/// The outcome of a conditional write.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Edited {
-    /// It is done. The bytes are those of a [`Report`], if the client wants one.
+    /// The write succeeded. Includes an encoded [`WriteReport`] if the client requested one.
     Done(Left, Option<Vec<u8>>),
-    /// The condition does not hold.
+    /// The condition evaluated to false.
     Unmet,
-    /// It cannot be done, for a reason that [`Fault::read`] reads.
+    /// The write is invalid. [`AttributeError::decode`] decodes the reason.
     Refused(String),
 }
 
 impl Fault {
-    /// Reads why an edit was refused.
+    /// Decodes the error of a rejected write.
     pub fn read(why: &str) -> Self {
         serde_json::from_str(why).unwrap_or_else(|_| Fault::Malformed(why.to_owned()))
     }
 }
 
 impl Report {
-    /// Reads what the leader reported.
+    /// Decodes a report from the leader. Returns `None` if it is malformed.
     pub fn read(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 }
 
-/// Carries out an edit that [`Edit::write`] wrote, on the item with this JSON, at this time.
+/// Decodes a write encoded by [`ItemWrite::encode`] and executes it against the `stored` item JSON.
 pub fn carry_out(edit: &[u8], stored: Option<&[u8]>, now_us: u64) -> Edited {
     let edit = postcard::from_bytes::<Edit>(edit);
     let edit = edit.map_err(|error| Fault::Malformed(error.to_string()));
@@ -109,12 +110,12 @@ pub fn carry_out(edit: &[u8], stored: Option<&[u8]>, now_us: u64) -> Edited {
 }
 
 impl Edit {
-    /// The bytes in which it goes to the leader.
+    /// Encodes the write for sending to the Raft leader.
     pub fn write(&self) -> Vec<u8> {
         postcard::to_stdvec(self).expect("an edit encodes into memory")
     }
 
-    /// Whether the client is told more than that it is done.
+    /// Returns whether the client requested return values or consumed capacity.
     pub fn is_reported(&self) -> bool {
         self.counts || self.returns != Returns::Nothing
     }
@@ -149,7 +150,8 @@ impl Edit {
         Ok(Edited::Done(left, report))
     }
 
-    /// What the client wants to see of the item as it was and as it is, as JSON.
+    /// Returns the attributes that `ReturnValues` selects from the old or new item, as JSON, or
+    /// `None` if there are none.
     pub fn shown(&self, old: Option<&Attributes>, new: Option<&Attributes>) -> Option<String> {
         let changes = match &self.action {
             Action::Update(_, update) => &update.0[..],

@@ -1,48 +1,48 @@
-//! What can be wrong with a value, or with what an update makes of an item.
+//! Validation errors for attribute values and updates.
 //!
-//! The words for each are in `src/dynamodb/error.rs`, with all others that clients are told.
+//! The `dynamodb` crate maps them to client-facing messages.
 
 use serde::{Deserialize, Serialize};
 
-/// Why a value or an item is refused.
+/// The reason why a value, item or update is invalid.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fault {
-    /// The JSON has another shape than a value has, as its reader says.
+    /// The input does not parse. Holds the parser's message.
     Malformed(String),
-    /// A value names no type.
+    /// An attribute value has no type descriptor.
     NoType,
-    /// A value names several types.
+    /// An attribute value has more than one type descriptor.
     SeveralTypes,
-    /// `NULL` is false.
+    /// An attribute value is `{"NULL": false}`.
     NullIsFalse,
-    /// A set of this type has no members.
+    /// A set is empty. Holds the set's type.
     EmptySet(String),
-    /// A set of this type has these members, and some of them twice.
+    /// A set has duplicate elements. Holds the set's type and elements.
     Duplicates(String, String),
-    /// This text is no number.
+    /// The string does not parse as a number.
     NoNumber(String),
     /// A number has more than 38 significant digits.
     TooManyDigits,
-    /// A number is too large.
+    /// A number's magnitude is too large.
     Overflow,
-    /// A number is too near to zero.
+    /// A nonzero number's magnitude is too small.
     Underflow,
-    /// Lists and maps have more than 32 levels.
+    /// Lists and maps are nested more than 32 levels deep.
     TooDeep,
-    /// An attribute has no name, or one of more than 64 KB.
+    /// An attribute name is empty or longer than 64 KB.
     BadName,
-    /// An update leaves an item of more than 400 KB.
+    /// An update would grow the item beyond 400 KB.
     GrewTooLarge,
     /// An update reads an attribute that the item does not have.
     MissingOperand,
-    /// An update meets a value of a type that it cannot work on.
+    /// An update operand has the wrong type.
     WrongOperand,
-    /// An update writes into something that is missing, or is no map or list.
+    /// The parent of an updated path is missing, or is not a map or list.
     NoSuchPlace,
-    /// The key attribute of an index has another type than the index says.
+    /// An index key attribute does not have the type in the index's key schema.
     IndexKeyType { index: String, attribute: String, expected: String, actual: String },
-    /// The key attribute of an index is empty; `is_binary` says whether it is no string.
+    /// An index key attribute is an empty string or, if `is_binary` is set, an empty binary.
     IndexKeyEmpty { index: String, attribute: String, is_binary: bool },
-    /// The key attribute of an index has more than `most` bytes.
+    /// An index key attribute exceeds the size limit of `most` bytes.
     IndexKeyTooLong { index: String, attribute: String, bytes: usize, most: usize },
 }

@@ -1,8 +1,10 @@
-//! Values in DynamoDB's JSON, like `{"N":"1"}`.
+//! Parses and serializes DynamoDB JSON, such as `{"N":"1"}`.
 //!
-//! Items are stored in this form, too. So a read sends the stored bytes, and backups, changes and the console
-//! show items without knowing anything of them. Promises: equal items are written as equal bytes; whatever is
-//! read is a valid value, of 32 levels at most.
+//! Items are also stored in this format, so reads return the stored bytes, and backups, change
+//! feeds and the console treat items as plain JSON.
+//!
+//! Guarantees: equal items serialize to identical bytes. Every parsed value is valid and nested at
+//! most 32 levels deep.
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
@@ -18,12 +20,12 @@ use crate::{Attributes, Fault, Value};
 
 /// The content type of stored items.
 pub const CONTENT_TYPE: &str = "application/json";
-/// The most bytes of an item in this form: 400 KB of empty lists take 2.9 MB.
+/// Maximum size of an item as JSON. A 400 KB item of empty lists takes 2.9 MB.
 pub const MAX_BYTES: u64 = 4 << 20;
-/// The longest name of an attribute, in bytes.
+/// Maximum size of an attribute name.
 const MAX_NAME_BYTES: usize = 65_535;
 
-/// Reads an item, or any other object whose members are values.
+/// Parses an item, or any other JSON object of attribute values.
 pub fn read_item(json: &[u8]) -> Result<Attributes, Fault> {
     let fault = Cell::new(None);
     let item = read(json, Members(Reader::new(&fault)), &fault)?;
@@ -34,7 +36,7 @@ pub fn read_item(json: &[u8]) -> Result<Attributes, Fault> {
     }
 }
 
-/// Reads one value.
+/// Parses a single attribute value.
 pub fn read_value(json: &[u8]) -> Result<Value, Fault> {
     let fault = Cell::new(None);
     read(json, Reader::new(&fault), &fault)
@@ -51,14 +53,15 @@ fn read<'j, S: DeserializeSeed<'j>>(
     read.map_err(|error| fault.take().unwrap_or(Fault::Malformed(error.to_string())))
 }
 
-/// Reads a value on this level. serde's errors are texts, so a fault is left in a cell.
+/// Deserializes an attribute value at a given nesting depth. serde errors are only strings, so the
+/// typed error is passed through a `Cell`.
 #[derive(Clone, Copy)]
 struct Reader<'f> {
     level: usize,
     fault: &'f Cell<Option<Fault>>,
 }
 
-/// Reads the members of a map, and the elements of a list.
+/// Deserializes the entries of a map or item.
 struct Members<'f>(Reader<'f>);
 struct Elements<'f>(Reader<'f>);
 
@@ -79,7 +82,8 @@ enum Type {
     Unknown,
 }
 
-/// Some clients send all types, and `null` for those that are not meant.
+/// Accepts `null` in place of a value. Some clients send every type descriptor and set the unused
+/// ones to `null`.
 struct Nullable<S>(S);
 
 impl<'f> Reader<'f> {
@@ -92,7 +96,8 @@ impl<'f> Reader<'f> {
         E::custom("refused")
     }
 
-    /// Reads what follows the name of a type.
+    /// Parses the value after a type descriptor. Returns `None` for `null` or an unknown
+    /// descriptor.
     fn typed<'j, A: MapAccess<'j>>(self, of: Type, map: &mut A) -> Result<Option<Value>, A::Error> {
         let below = Reader { level: self.level + 1, ..self };
         let value = match of {
@@ -124,7 +129,7 @@ impl<'f> Reader<'f> {
     }
 }
 
-/// Reads base64.
+/// Decodes the base64 text of a binary attribute.
 pub fn binary(text: &str) -> Result<Vec<u8>, Fault> {
     let bytes = STANDARD.decode(text);
     bytes.map_err(|error| Fault::Malformed(format!("a binary value is no base64: {error}")))
@@ -243,7 +248,7 @@ impl<'j, S: DeserializeSeed<'j>> Visitor<'j> for Nullable<S> {
     }
 }
 
-/// Writes an item.
+/// Serializes an item as DynamoDB JSON.
 pub fn write_item(item: &Attributes) -> String {
     let mut json = String::with_capacity(crate::size_of_item(item) + 16 * item.len());
     members(&mut json, item);
@@ -294,7 +299,7 @@ fn each<T>(
 }
 
 fn string(json: &mut String, text: &str) {
-    // Without a branch, so that the compiler looks at many bytes at a time.
+    // Branch-free, so that the compiler can vectorize the loop.
     let escapes = |so: bool, byte: u8| so | (byte < b' ') | (byte == b'"') | (byte == b'\\');
     match text.bytes().fold(false, escapes) {
         true => json.push_str(&serde_json::Value::from(text).to_string()),

@@ -1,20 +1,20 @@
-//! Items of typed attributes, as the DynamoDB API has them, without any I/O.
+//! The DynamoDB data model: typed attributes, conditions and updates. Does no I/O.
 //!
-//! This is the part of that API which the leader of an item's group needs: it judges a condition and
-//! carries out an update on the newest state, in the step in which it logs the result. Requests and their
-//! syntax are in `src/dynamodb`.
+//! This crate is the part of the DynamoDB API that runs on a Raft leader. The leader evaluates the
+//! condition and applies the update to the latest item state, in the same step in which it appends
+//! the result to the log. Request handling and expression parsing are in the `dynamodb` crate.
 //!
-//! | file | what is in it |
+//! | item | contents |
 //! | --- | --- |
-//! | `number.rs` | decimal numbers of 38 digits |
-//! | `value.rs` | the ten types of values, and their sizes |
-//! | [`json`] | values as clients send them, which is also how items are stored |
-//! | [`path`] | places within an item, and what a projection leaves of it |
-//! | [`condition`] | conditions and filters |
-//! | [`update`] | what updates do |
-//! | [`schema`] | a table's keys, indexes and other settings |
-//! | [`nesting`] | the bound on recursion when an edit is decoded |
-//! | [`edit`] | one write, from its condition to what its client is told |
+//! | [`Number`] | 38-digit decimal numbers |
+//! | [`Value`] | the ten attribute types and their sizes |
+//! | [`json`] | DynamoDB JSON, which is both the wire and the storage format |
+//! | [`path`] | document paths and projections |
+//! | [`condition`] | condition and filter expressions |
+//! | [`update`] | update expressions |
+//! | [`schema`] | a table's key schema, indexes and other settings |
+//! | [`nesting`] | the recursion limit for deserialization |
+//! | [`item_write`] | conditional writes, their return values and consumed capacity |
 
 pub mod condition;
 pub mod edit;

@@ -5,19 +5,19 @@ use std::cell::Cell;
 use serde::de::Error as _;
 use serde::{Deserialize, Deserializer};
 
-/// How deeply the expressions and values of an edit may nest. The parser accepts 300 levels of
+/// Maximum nesting depth of a write's expressions and values. The parser accepts 300 levels of
 /// parentheses, each of which can hold an `OR` and an `AND`, and a value adds up to 32.
 const MAX_EDIT_DEPTH: u32 = 700;
 
 thread_local! {
-    /// How many calls of [`bounded`] are running on this thread.
+    /// Current recursion depth of [`bounded`] on this thread.
     static DEPTH: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Deserializes a recursive field, whose encoding stays that of `T`.
+/// Deserializes a recursive field with a depth limit. Does not change the encoding of `T`.
 ///
 /// # Errors
-/// If the field lies within `max_depth` other such fields.
+/// If the field is nested inside `max_depth` other such fields.
 pub fn bounded<'de, D, T>(max_depth: u32, from: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
@@ -33,7 +33,7 @@ where
     value
 }
 
-/// Deserializes a recursive field of an edit; for `#[serde(deserialize_with)]`.
+/// Deserializes a recursive field of an expression or value; for `#[serde(deserialize_with)]`.
 pub(crate) fn nested<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
     from: D,
 ) -> Result<T, D::Error> {

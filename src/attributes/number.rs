@@ -1,7 +1,8 @@
-//! Decimal numbers with up to 38 significant digits, from 1E-130 to below 1E+126, and zero.
+//! Decimal numbers with up to 38 significant digits: zero, and magnitudes from 1E-130 to below
+//! 1E+126.
 //!
-//! Promises: equal values have one form, so `1` and `1.0` are one key; nothing is ever rounded; the bytes of
-//! [`Number::sortable`] are in the order of the values.
+//! Guarantees: numbers are normalized, so `1` and `1.0` are the same key. Arithmetic never rounds.
+//! [`Number::to_sortable_bytes`] preserves numeric order.
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -11,18 +12,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::Fault;
 
-/// The most significant digits.
+/// Maximum number of significant digits.
 const MAX_DIGITS: usize = 38;
-/// The least and the greatest [`Number::point`].
+/// Minimum exponent of a normalized number.
 const MIN_POINT: i64 = -129;
 const MAX_POINT: i64 = 126;
 
-/// A number: `0.digits` times ten to the power of `point`.
+/// A decimal number with the magnitude `0.digits × 10^exponent`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "Decoded")]
 pub struct Number {
     is_negative: bool,
-    /// Without zeros at either end; none for zero.
+    /// Significant digits without leading or trailing zeros; empty for zero.
     digits: String,
     point: i16,
 }
@@ -48,7 +49,8 @@ impl TryFrom<Decoded> for Number {
 }
 
 impl Number {
-    /// The number `0.digits` times ten to the power of `point`; the digits may have zeros at their ends.
+    /// Normalizes `0.digits × 10^exponent` and checks its range. `digits` may have leading and
+    /// trailing zeros.
     fn new(is_negative: bool, digits: &str, point: i64) -> Result<Self, Fault> {
         let significant = digits.trim_start_matches('0');
         let point = point - (digits.len() - significant.len()) as i64;
@@ -64,19 +66,19 @@ impl Number {
         }
     }
 
-    /// How many bytes it adds to the size of an item.
+    /// Returns the number's contribution to the item size, in bytes.
     pub fn size(&self) -> usize {
         let whole = self.digits.len().min(self.point.max(0) as usize);
         let fraction = self.digits.len() - whole;
         1 + whole.div_ceil(2) + fraction.div_ceil(2) + usize::from(self.is_negative)
     }
 
-    /// The same number with the other sign.
+    /// Returns the number with its sign flipped.
     pub fn negated(&self) -> Self {
         Number { is_negative: !self.is_negative && !self.digits.is_empty(), ..self.clone() }
     }
 
-    /// The exact sum, or why there is no such number.
+    /// Returns the exact sum, or an error if it exceeds the range or precision.
     pub fn plus(&self, other: &Self) -> Result<Self, Fault> {
         let (large, small) = match self.compare_magnitudes(other) {
             Ordering::Less => (other, self),
@@ -98,7 +100,7 @@ impl Number {
         Number::new(large.is_negative, &digits, point)
     }
 
-    /// The digit that stands for this power of ten.
+    /// Returns the digit with place value `10^power`.
     fn digit(&self, power: i64) -> i8 {
         let place = usize::try_from(i64::from(self.point) - 1 - power).ok();
         let digit = place.and_then(|place| self.digits.as_bytes().get(place));
@@ -111,7 +113,8 @@ impl Number {
         by_rank.then_with(|| self.digits.cmp(&other.digits))
     }
 
-    /// The number times a million, without its fraction; none if that is negative or beyond 64 bits.
+    /// Multiplies by 1,000,000 and truncates. Returns `None` if the number is negative or the
+    /// result overflows `u64`.
     pub fn millionths(&self) -> Option<u64> {
         let powers = (-6..i64::from(self.point)).rev();
         let mut digits = powers.map(|power| self.digit(power) as u64);
@@ -119,7 +122,7 @@ impl Number {
         whole.filter(|_| !self.is_negative)
     }
 
-    /// Printable bytes in the order of the values: a sign, the place of the point, and the digits.
+    /// Returns an order-preserving ASCII encoding: sign, biased exponent and digits.
     pub fn sortable(&self) -> Vec<u8> {
         let place = i64::from(self.point) - MIN_POINT;
         match (self.digits.is_empty(), self.is_negative) {
@@ -128,7 +131,7 @@ impl Number {
             (false, true) => {
                 let mut bytes = format!("n{:03}", 999 - place).into_bytes();
                 bytes.extend(self.digits.bytes().map(|digit| b'0' + (b'9' - digit)));
-                // The end is marked, so that a longer number comes before its beginning.
+                // The terminator sorts after all digits, so that -0.12 sorts before -0.1.
                 bytes.push(b'~');
                 bytes
             }
@@ -157,14 +160,15 @@ impl FromStr for Number {
         if !are_digits(&digits) || !are_digits(power) {
             return Err(Fault::NoNumber(text.to_owned()));
         }
-        // No number of digits makes up for an exponent that does not fit.
+        // Saturate: an exponent that overflows `u32` is out of range for any nonzero mantissa.
         let power = i64::from(power.parse::<u32>().unwrap_or(u32::MAX));
         let power = if exponent.starts_with('-') { -power } else { power };
         Number::new(text.starts_with('-'), &digits, whole.len() as i64 + power)
     }
 }
 
-/// The plain form; but with an exponent where that would have more than 38 digits, which boto3 refuses.
+/// Uses plain notation up to 38 digits, and scientific notation beyond that because boto3 rejects
+/// longer numbers.
 impl fmt::Display for Number {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (digits, point) = (&self.digits, i64::from(self.point));

@@ -1,22 +1,22 @@
-//! Places within an item, like `a.b[3]`, and what a projection leaves of an item.
+//! Document paths, such as `a.b[3]`, and projections.
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Attributes, Value};
 
-/// One step into a map or a list.
+/// One segment of a document path: a map key or a list index.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Step {
     Member(String),
     Element(usize),
 }
 
-/// A place within an item. Paths are ordered so that each comes right before those that lead through it.
+/// A document path. Each path sorts immediately before its descendants.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Path {
-    /// The attribute of the item.
+    /// The name of the top-level attribute.
     pub attribute: String,
-    /// The way from there.
+    /// The segments below the top-level attribute.
     pub steps: Vec<Step>,
 }
 
@@ -39,19 +39,19 @@ impl Step {
 }
 
 impl Path {
-    /// The path of a whole attribute.
+    /// Returns the path of a top-level attribute.
     pub fn of(attribute: &str) -> Self {
         Path { attribute: attribute.to_owned(), steps: Vec::new() }
     }
 
-    /// What the item has there.
+    /// Returns the item's value at this path, or `None` if there is none.
     pub fn get<'i>(&self, item: &'i Attributes) -> Option<&'i Value> {
         let mut steps = self.steps.iter();
         steps.try_fold(item.get(&self.attribute)?, |value, step| step.of(value))
     }
 
-    /// Puts a value there, or removes what is there. An element behind the end of a list is appended. None if
-    /// the item has no map or list where the path needs one.
+    /// Sets the value at this path, or removes it if `value` is `None`. An index past the end of a
+    /// list appends. Returns `None` if the parent is missing or has the wrong type.
     pub(crate) fn set(&self, item: &mut Attributes, value: Option<Value>) -> Option<()> {
         let set_member = |map: &mut Attributes, name: &String, value| match value {
             Some(value) => drop(map.insert(name.clone(), value)),
@@ -76,7 +76,8 @@ impl Path {
     }
 }
 
-/// What the item has at these paths. The elements of a list close up, in their order.
+/// Projects an item onto `paths`. Selected list elements keep their order and are renumbered
+/// without gaps.
 pub fn project<'p>(item: &Attributes, paths: impl IntoIterator<Item = &'p Path>) -> Attributes {
     let mut paths: Vec<&Path> = paths.into_iter().collect();
     paths.sort_unstable();
@@ -89,7 +90,7 @@ pub fn project<'p>(item: &Attributes, paths: impl IntoIterator<Item = &'p Path>)
     projected.collect()
 }
 
-/// What a value has at the ends of these ways, which are in order.
+/// Projects a value onto `subpaths`, which must be sorted. Returns `None` if none of them exists.
 fn part(value: &Value, ways: &[&[Step]]) -> Option<Value> {
     if ways[0].is_empty() {
         return Some(value.clone());

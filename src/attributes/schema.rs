@@ -1,7 +1,8 @@
-//! What `CreateTable` and its relatives say of a table. It is the setting `schema` of the table's definition.
+//! DynamoDB table metadata from `CreateTable` and related operations, stored in the table's
+//! `schema` setting.
 //!
-//! Promises: sort keys, as bytes, are in the order of their values; a partition key that is a string or a
-//! number is its text, so that grants and paths can name it.
+//! Guarantees: the sort key encoding preserves order. String and number partition keys are stored
+//! as text, so permissions and URL paths can refer to them.
 
 use std::collections::BTreeMap;
 
@@ -9,40 +10,41 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Attributes, Fault, Value};
 
-/// The most bytes of a partition key, and of a sort key.
+/// Maximum sizes of a partition key and a sort key.
 pub const MAX_KEY_BYTES: [usize; 2] = [2_048, 1_024];
-/// An item whose time to live was over this long ago stays, in microseconds: five years. The attribute
-/// probably means something else.
+/// A TTL attribute more than five years in the past is ignored, because it is probably not a
+/// timestamp. In microseconds.
 const LONG_AGO_US: u64 = 5 * 365 * 86_400 * 1_000_000;
-/// How long an item stays at least, in microseconds: programs expect to read what they have just written,
-/// even if its time is over.
+/// Minimum lifetime of a written item, in microseconds. Applications expect to read their writes
+/// even if the TTL has already passed.
 const GRACE_US: u64 = 5_000_000;
 
-/// All that is known of a table beyond what every strict table has.
+/// The DynamoDB-specific metadata of a strict table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Schema {
     pub shape: Shape,
-    /// When the table was made, in microseconds since the Unix epoch.
+    /// Creation time of the table, in microseconds since the Unix epoch.
     pub created_us: u64,
-    /// None for a table that is paid by request.
+    /// Provisioned throughput; `None` for an on-demand table.
     pub throughput: Option<Throughput>,
-    /// Whether `DeleteTable` is refused.
+    /// Whether deletion protection rejects `DeleteTable`.
     pub is_protected: bool,
     pub tags: BTreeMap<String, String>,
-    /// The present stream, or the last one.
+    /// The table's current or most recent stream.
     pub stream: Option<Stream>,
-    /// When [`Shape::expires_by`] was last changed, in microseconds since the Unix epoch; 0 for never.
+    /// When the TTL attribute ([`ItemSchema::expires_by`]) was last changed, in microseconds since
+    /// the Unix epoch; 0 if never.
     pub expiry_changed_us: u64,
-    /// Members of the table's description that only have to be shown again, as JSON.
+    /// Settings that have no effect and are only echoed in the table description, as JSON.
     pub shown: BTreeMap<String, String>,
 }
 
-/// What a write has to know of its table.
+/// The part of a table's schema that writes need: keys, indexes and the TTL attribute.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Shape {
     pub keys: Keys,
     pub indexes: Vec<Index>,
-    /// The attribute that says when an item ends.
+    /// The name of the TTL attribute, if TTL is enabled.
     pub expires_by: Option<String>,
 }
 
@@ -53,11 +55,11 @@ pub struct Keys {
     pub sort: Option<Key>,
 }
 
-/// A key attribute.
+/// The name and type of a key attribute.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Key {
     pub name: String,
-    /// `S`, `N` or `B`.
+    /// The DynamoDB type: `S`, `N` or `B`.
     #[serde(rename = "type")]
     pub type_name: String,
 }
@@ -67,53 +69,54 @@ pub struct Key {
 pub struct Index {
     pub name: String,
     pub keys: Keys,
-    /// Whether it lies with the items of its partition key.
+    /// Whether this is a local secondary index, stored in the same partition as its items.
     pub is_local: bool,
-    /// The attributes that it shows besides the keys; none for all.
+    /// The projected non-key attributes; `None` projects all attributes.
     pub shows: Option<Vec<String>>,
     pub throughput: Option<Throughput>,
 }
 
-/// Units of reads and of writes a second. They are shown, and limit nothing.
+/// Provisioned read and write capacity units per second. Reported, but not enforced.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Throughput {
     pub reads: i64,
     pub writes: i64,
 }
 
-/// The stream of a table's changes.
+/// A table's DynamoDB Streams settings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stream {
-    /// Its `StreamViewType`.
+    /// The stream's `StreamViewType`.
     pub view: String,
-    /// When it began, in microseconds since the Unix epoch.
+    /// When the stream was enabled, in microseconds since the Unix epoch.
     pub begun_us: u64,
     pub is_on: bool,
-    /// Whether the table had kept a history before, whose older records are not the stream's.
+    /// Whether the table has history records that predate the stream and must be excluded from it.
     pub is_late: bool,
 }
 
 impl Keys {
-    /// The partition key, and the sort key if there is one.
+    /// Iterates over the partition key and, if there is one, the sort key.
     pub fn iter(&self) -> impl Iterator<Item = &Key> {
         [&self.partition].into_iter().chain(&self.sort)
     }
 
-    /// Whether this attribute is one of them.
+    /// Returns whether `attribute` is the partition key or the sort key.
     pub fn has(&self, attribute: &str) -> bool {
         self.iter().any(|key| key.name == attribute)
     }
 }
 
 impl Key {
-    /// What the item has for it, if that is of the right type.
+    /// Returns the item's value for this key attribute, or `None` if it is missing or has the wrong
+    /// type.
     pub fn of<'i>(&self, item: &'i Attributes) -> Option<&'i Value> {
         let value = item.get(&self.name);
         value.filter(|value| value.type_name() == self.type_name)
     }
 }
 
-/// The bytes under which a value is stored as a partition key.
+/// Encodes a value as a stored partition key.
 pub fn partition_key(value: &Value) -> Vec<u8> {
     match value {
         Value::Number(number) => number.to_string().into_bytes(),
@@ -121,7 +124,7 @@ pub fn partition_key(value: &Value) -> Vec<u8> {
     }
 }
 
-/// The bytes under which a value is stored as a sort key.
+/// Encodes a value as a stored sort key, preserving order.
 pub fn sort_key(value: &Value) -> Vec<u8> {
     match value {
         Value::Number(number) => number.sortable(),
@@ -130,8 +133,8 @@ pub fn sort_key(value: &Value) -> Vec<u8> {
 }
 
 impl Shape {
-    /// Refuses an item that an index does not take. Values that it has had before are let pass: they are older
-    /// than the index.
+    /// Checks the types and sizes of an item's index keys. Skips values that are unchanged from
+    /// `old`, since they may predate the index.
     pub fn check_indexes(&self, item: &Attributes, old: Option<&Attributes>) -> Result<(), Fault> {
         for index in &self.indexes {
             for (key, most) in index.keys.iter().zip(MAX_KEY_BYTES) {
@@ -164,7 +167,7 @@ impl Shape {
         Ok(())
     }
 
-    /// What an index shows of an item; none if the item is not in it.
+    /// Returns the item's projection into an index, or `None` if the item lacks a valid index key.
     pub fn entry(&self, index: &Index, item: &Attributes) -> Option<Attributes> {
         if !index.keys.iter().all(|key| key.of(item).is_some()) {
             return None;
@@ -173,7 +176,7 @@ impl Shape {
         Some(shown.map(|(name, it)| (name.clone(), it.clone())).collect())
     }
 
-    /// Whether an index shows this attribute.
+    /// Returns whether the index projects `attribute`.
     pub fn shows(&self, index: &Index, attribute: &str) -> bool {
         let is_listed = |shown: &Vec<String>| shown.iter().any(|name| name == attribute);
         index.shows.as_ref().is_none_or(is_listed)
@@ -181,8 +184,8 @@ impl Shape {
             || self.keys.has(attribute)
     }
 
-    /// Whether an item has the end that it should have at this time. One whose time is over may have an earlier
-    /// end than it would get now.
+    /// Returns whether the stored expiry time matches the item's TTL attribute. If the TTL has
+    /// passed, any time up to the end of the grace period matches.
     pub fn has_its_end(&self, item: &Attributes, ends_us: Option<u64>, now_us: u64) -> bool {
         match (ends_us, self.end_of(item, now_us)) {
             (Some(ends_us), Some(soonest_us)) if soonest_us == now_us + GRACE_US => {
@@ -192,7 +195,8 @@ impl Shape {
         }
     }
 
-    /// When an item ends that is written at this time. Both are microseconds since the Unix epoch.
+    /// Returns the expiry time of an item written at `now_us`, or `None` if it has no valid TTL
+    /// attribute. Both times are in microseconds since the Unix epoch.
     pub fn end_of(&self, item: &Attributes, now_us: u64) -> Option<u64> {
         let Value::Number(seconds) = item.get(self.expires_by.as_ref()?)? else {
             return None;

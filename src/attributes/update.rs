@@ -1,7 +1,7 @@
-//! What an update makes of an item.
+//! Evaluates update expressions.
 //!
-//! Promises: all parts read the item as it was before, so `SET a = b, b = a` swaps, and places in lists are
-//! those of the old list; no update holds much more in memory than an item may have.
+//! Guarantees: all actions read the item as it was before the update, so `SET a = b, b = a` swaps,
+//! and list indexes refer to the old list. Memory use stays close to the maximum item size.
 
 use std::collections::BTreeSet;
 
@@ -12,14 +12,14 @@ use crate::path::Path;
 use crate::value::MAX_LEVELS;
 use crate::{Attributes, Fault, MAX_ITEM_BYTES, Value, size_of_item};
 
-/// What an attribute is set to.
+/// The right-hand side of a `SET` action.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Term {
     Path(Path),
     Value(Value),
-    /// What is at the path, or else this.
+    /// `if_not_exists()`: the value at the path, or the default if there is none.
     IfMissing(Path, #[serde(deserialize_with = "nested")] Box<Term>),
-    /// Two lists in a row.
+    /// `list_append()`: the concatenation of two lists.
     Append(
         #[serde(deserialize_with = "nested")] Box<Term>,
         #[serde(deserialize_with = "nested")] Box<Term>,
@@ -34,18 +34,18 @@ pub enum Term {
     ),
 }
 
-/// What happens at one place.
+/// The action that an update applies to one path.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
     Set(Term),
     Remove,
-    /// Adds a number, or the members of a set.
+    /// `ADD`: increments a number or adds elements to a set.
     Add(Value),
-    /// Takes the members of a set away.
+    /// `DELETE`: removes elements from a set.
     Delete(Value),
 }
 
-/// Changes at places of which none lies within another.
+/// An update expression: actions on non-overlapping paths.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Update(pub Vec<(Path, Change)>);
 
@@ -90,7 +90,7 @@ impl Term {
 }
 
 impl Change {
-    /// What is at the place afterwards.
+    /// Returns the value at `path` after this action, or `None` if it is removed.
     fn leaves(&self, path: &Path, item: &Attributes) -> Result<Option<Value>, Fault> {
         fn without<T: Ord + Clone>(all: &BTreeSet<T>, gone: &BTreeSet<T>) -> Option<BTreeSet<T>> {
             Some(all - gone).filter(|left| !left.is_empty())
@@ -115,7 +115,7 @@ impl Change {
 }
 
 impl Update {
-    /// How many bytes the values have that it brings along.
+    /// Returns the total size of the literal values in the update, in bytes.
     pub fn size(&self) -> usize {
         let sizes = self.0.iter().map(|(_, change)| match change {
             Change::Set(term) => term.size(),
@@ -125,7 +125,7 @@ impl Update {
         sizes.sum()
     }
 
-    /// The item after it.
+    /// Applies the update to `old` and returns the new item.
     pub fn apply(&self, old: &Attributes) -> Result<Attributes, Fault> {
         let mut changes: Vec<&(Path, Change)> = self.0.iter().collect();
         changes.sort_unstable_by_key(|(path, _)| path);
@@ -144,7 +144,7 @@ impl Update {
             }
             path.set(&mut new, Some(value)).ok_or(Fault::NoSuchPlace)?;
         }
-        // From the end, so that no element moves before its turn.
+        // Remove in reverse order, so that the remaining list indexes stay valid.
         for path in gone.into_iter().rev() {
             path.set(&mut new, None);
         }

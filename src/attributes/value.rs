@@ -1,4 +1,4 @@
-//! The values of attributes, and the sizes that limits and costs go by.
+//! DynamoDB attribute values, and the size rules that limits and capacity units are based on.
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
@@ -8,12 +8,12 @@ use serde::{Deserialize, Serialize};
 use crate::Number;
 use crate::nesting::nested;
 
-/// The largest item, by [`size_of_item`].
+/// Maximum item size, as computed by [`size_of_item`].
 pub const MAX_ITEM_BYTES: usize = 400 << 10;
-/// The most levels of a value, of which the attribute's own value is the first.
+/// Maximum nesting depth of a value. A top-level attribute has depth 1.
 pub(crate) const MAX_LEVELS: usize = 32;
 
-/// An item, a key, or the members of a map.
+/// Attribute values by name: an item, a primary key or a map value.
 pub type Attributes = BTreeMap<String, Value>;
 
 /// The value of an attribute. Sets are never empty.
@@ -31,17 +31,17 @@ pub enum Value {
     Map(#[serde(deserialize_with = "nested")] Attributes),
 }
 
-/// The size of an item with its names, as DynamoDB counts it.
+/// Returns an item's size in bytes by DynamoDB's rules, including attribute names.
 pub fn size_of_item(item: &Attributes) -> usize {
     let sizes = item.iter().map(|(name, value)| name.len() + value.size());
     sizes.sum()
 }
 
 impl Value {
-    /// The names of all types.
+    /// All DynamoDB type descriptors.
     pub const TYPES: [&str; 10] = ["S", "N", "B", "BOOL", "NULL", "SS", "NS", "BS", "L", "M"];
 
-    /// The name of its type.
+    /// Returns the value's type descriptor, such as `S` or `BOOL`.
     pub fn type_name(&self) -> &'static str {
         match self {
             Value::String(_) => "S",
@@ -57,7 +57,7 @@ impl Value {
         }
     }
 
-    /// How many bytes it adds to the size of an item.
+    /// Returns the value's contribution to the item size, in bytes.
     pub fn size(&self) -> usize {
         match self {
             Value::String(text) => text.len(),
@@ -72,7 +72,7 @@ impl Value {
         }
     }
 
-    /// How many levels it has.
+    /// Returns the nesting depth, which is 1 for a scalar or set.
     pub(crate) fn levels(&self) -> usize {
         let below = match self {
             Value::List(list) => list.iter().map(Value::levels).max(),
@@ -82,7 +82,7 @@ impl Value {
         1 + below.unwrap_or(0)
     }
 
-    /// The order of two strings, two numbers or two binaries; other values have none.
+    /// Compares two strings, two numbers or two binaries. Returns `None` for any other pair.
     pub fn order(&self, other: &Value) -> Option<Ordering> {
         match (self, other) {
             (Value::String(one), Value::String(other)) => Some(one.cmp(other)),
@@ -92,7 +92,7 @@ impl Value {
         }
     }
 
-    /// The bytes of a string or a binary.
+    /// Returns the bytes of a string or binary, or `None` for other types.
     pub fn bytes(&self) -> Option<&[u8]> {
         match self {
             Value::String(text) => Some(text.as_bytes()),

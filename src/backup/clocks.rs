@@ -1,8 +1,8 @@
-//! Finds out the time by the cluster's clocks.
+//! Estimates the cluster's time, independently of the local clock.
 //!
-//! Times in the file decide how long earlier states are kept, and whether an item has expired. A
-//! backup runs on any machine, and a clock that is wrong once must not cost any data. So the nodes
-//! are asked, too, and the time that most clocks give counts.
+//! Timestamps in a backup determine retention and item expiry. A backup can run on any machine, and
+//! one wrong clock must not cause data loss, so the median of the local clock and the nodes' clocks
+//! is used.
 
 use time::OffsetDateTime;
 use time::format_description::well_known::Rfc2822;
@@ -10,23 +10,24 @@ use time::format_description::well_known::Rfc2822;
 use crate::clock::{Clock, SystemClock};
 use crate::logging;
 
-/// Differences below this count as the same time, in microseconds: answers give their time in whole
-/// seconds, and need a while to arrive.
+/// Clock offsets below this many microseconds are ignored. The `Date` header has one-second
+/// resolution, and responses take time to arrive.
 const SAME_US: i64 = 5_000_000;
 
-/// The cluster's clock.
+/// The local clock, corrected by its offset from cluster time.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ClusterClock {
-    /// How far this machine's clock is ahead, in microseconds.
+    /// How far the local clock is ahead of cluster time, in microseconds.
     ahead_us: i64,
 }
 
-/// This machine's time, in microseconds since the Unix epoch.
+/// Returns the local time in microseconds since the Unix epoch.
 fn here_us() -> u64 {
     SystemClock::new().now().wall_us
 }
 
-/// How far this machine's clock is ahead of the node that sent an answer with this `Date`.
+/// Returns how many microseconds the local clock is ahead of a response's `Date` header, or `None`
+/// if the date is invalid.
 pub fn ahead_of(date: &str) -> Option<i64> {
     let there = OffsetDateTime::parse(date, &Rfc2822).ok()?;
     let there_us = i64::try_from(there.unix_timestamp_nanos() / 1_000).ok()?;
@@ -34,8 +35,8 @@ pub fn ahead_of(date: &str) -> Option<i64> {
 }
 
 impl ClusterClock {
-    /// The time that most clocks give: this machine's and those of nodes, which it is ahead of by
-    /// these amounts.
+    /// Creates a clock that follows the median of the local and node clocks, given the local
+    /// clock's offset from each node.
     pub fn by(mut ahead_of_nodes: Vec<i64>) -> Self {
         ahead_of_nodes.push(0);
         ahead_of_nodes.sort_unstable();
@@ -46,7 +47,7 @@ impl ClusterClock {
         }
     }
 
-    /// Warns about a clock that is wrong.
+    /// Prints a warning if the local clock differs from cluster time.
     pub fn tell(&self) {
         let seconds = self.ahead_us / 1_000_000;
         let way = match seconds {
@@ -61,7 +62,7 @@ impl ClusterClock {
         ));
     }
 
-    /// The time, in microseconds since the Unix epoch.
+    /// Returns the cluster time in microseconds since the Unix epoch.
     pub fn now_us(&self) -> u64 {
         here_us().saturating_add_signed(self.ahead_us.saturating_neg())
     }
@@ -78,7 +79,7 @@ mod tests {
         for (ahead, expected) in [
             (vec![], 0),
             (vec![900_000, 1_100_000], 0),
-            // First this machine is wrong, then one of three nodes.
+            // In the next two cases the local clock is wrong. In the last, one of three nodes is.
             (vec![60 * DAY_US; 2], 60 * DAY_US),
             (vec![-60 * DAY_US; 6], -60 * DAY_US),
             (vec![0, 0, -60 * DAY_US, -60 * DAY_US, 0, 0], 0),

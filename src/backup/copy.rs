@@ -1,13 +1,13 @@
-//! Fills a strict table from another one that clients go on using, and has it take that one's place.
+//! Copies a live table into a new strict table, and switches clients over to it.
 //!
-//! The new table is closed to clients until it does (`target.rs`). The old one keeps its changes: first
-//! everything is copied, then what changed since (`carrier.rs`). To switch, the old table refuses
-//! writes, and every node has that on its disk before the rest is copied and both tables are compared
-//! (`switch.rs`).
+//! The new table is unavailable to clients until the switchover. All items are copied first, and
+//! the source table's change feed then supplies later changes. For the switchover, the source table
+//! becomes read-only. Once every node has persisted that, the remaining changes are copied and the
+//! two tables are compared.
 //!
-//! Promises: the same command goes on after a break, and ends an earlier one that still runs; no write
-//! that a client was told is done is missing in the new table, and none is in it twice; the old table
-//! takes writes again if a switch fails before the new one was opened.
+//! Guarantees: rerunning the command resumes an interrupted copy and fences off any earlier run.
+//! Every acknowledged write is in the new table exactly once. If the switchover fails before the
+//! new table becomes available, the source table accepts writes again.
 
 mod carrier;
 mod switch;
@@ -27,41 +27,41 @@ use crate::restore::PATIENCE;
 use crate::source::{Cluster, Found, Source, check_clusters};
 use crate::{BackupError, Watcher};
 
-/// For how long the old table keeps its changes if it kept none: a copy that broke off can go on
-/// within that time without reading everything again.
+/// Change feed retention to enable on a source table that has none. An interrupted copy can resume
+/// within this period without rereading everything.
 const KEPT: &str = "1d";
-/// The most changes that an answer has. One with fewer has all there were.
+/// Page size for reading the change feed. A shorter page means that the reader has caught up.
 const TOGETHER: usize = 1_000;
-/// How long to follow a table that changes faster than it is copied.
+/// How long to keep catching up with a table that changes faster than it can be copied.
 const MAX_CHASE: Duration = Duration::from_secs(600);
 
-/// What the operator asks for.
+/// The parameters of a table copy.
 #[derive(Clone, Debug, Default)]
 pub struct CopyPlan {
     pub from: String,
     pub to: String,
-    /// Whether the new table takes the old one's place.
+    /// Whether to switch over to the new table after copying.
     pub switch: bool,
 }
 
-/// What was done.
+/// The outcome of a table copy.
 #[derive(Clone, Debug, Default)]
 pub struct Copied {
-    /// How many items the new table has.
+    /// Number of items in the new table.
     pub items: u64,
-    /// How many were written or deleted there by this run.
+    /// Number of items that this run wrote to or deleted from the new table.
     pub sent: u64,
-    /// Whether an earlier run had begun.
+    /// Whether this run resumed an earlier one.
     pub resumed: bool,
-    /// Whether the new table has taken the old one's place.
+    /// Whether the switchover to the new table is complete.
     pub switched: bool,
-    /// Whether an earlier run had done all.
+    /// Whether an earlier run had already completed the copy and the switchover.
     pub was_done: bool,
-    /// For how long no table took writes.
+    /// How long neither table accepted writes during the switchover.
     pub closed: Duration,
 }
 
-/// Copies a table.
+/// Copies `plan.from` into the strict table `plan.to`, and switches over if requested.
 pub fn copy(
     plan: &CopyPlan,
     sources: &[Source],
@@ -106,7 +106,8 @@ pub fn copy(
     Ok(copied)
 }
 
-/// Whether the new table has taken the old one's place already.
+/// Returns whether the switchover has already completed. Fails if the source table moved elsewhere,
+/// or is read-only from an unfinished switchover that this run would not complete.
 fn is_done(plan: &CopyPlan, old: &Found, new: Option<&Found>) -> Result<bool, BackupError> {
     let is_open = new.is_some_and(|new| new.definition.restoring.is_none());
     match old.definition.moved_to.as_deref() {
@@ -126,7 +127,7 @@ fn unfit<T>(why: String) -> Result<T, BackupError> {
     Err(BackupError::Unfit(why))
 }
 
-/// A reader of the old table's changes.
+/// Reads the source table's change feed during a copy.
 struct Follower {
     source: Source,
     table: String,
@@ -134,7 +135,7 @@ struct Follower {
 }
 
 impl Follower {
-    /// Begins with what changes from now on.
+    /// Starts reading at the current end of the change feed.
     fn begin(source: &Source, table: &Found) -> Result<Self, BackupError> {
         let mut follower =
             Follower { source: source.clone(), table: table.name.clone(), cursor: String::new() };
@@ -142,7 +143,7 @@ impl Follower {
         Ok(follower)
     }
 
-    /// The next changes. The client repeats what may pass.
+    /// Fetches the next page of changes. The client retries transient errors.
     fn ask(&self) -> Result<Changes, BackupError> {
         let call = self.source.client().table(&self.table).changes();
         let call = match self.cursor.is_empty() {
@@ -152,7 +153,8 @@ impl Follower {
         Ok(self.source.wait(call.into_future())?)
     }
 
-    /// Copies what changed. Returns how many items that were, and whether more may follow at once.
+    /// Copies one page of changes. Returns the number of items and whether more changes may be
+    /// waiting.
     fn step(
         &mut self,
         carrier: &Carrier<'_>,
@@ -160,7 +162,8 @@ impl Follower {
     ) -> Result<(usize, bool), BackupError> {
         let changes = match self.ask() {
             Ok(changes) => changes,
-            // The nodes that had these changes are gone, or it took too long.
+            // The cursor is no longer valid, because it expired or its nodes are gone. Restart the
+            // feed and compare the tables in full.
             Err(BackupError::Client(ClientError::Refused(problem)))
                 if matches!(&*problem.code, "cursor_expired" | "invalid_cursor") =>
             {
@@ -178,7 +181,7 @@ impl Follower {
         Ok((changes.items.len(), changes.items.len() >= TOGETHER))
     }
 
-    /// Copies what changed until little is left.
+    /// Copies changes until less than a full page remains. Fails after `MAX_CATCH_UP_DURATION`.
     fn catch_up(&mut self, carrier: &Carrier<'_>, watch: Watcher<'_>) -> Result<(), BackupError> {
         let begun = Stopwatch::start();
         while self.step(carrier, watch)?.1 {
@@ -192,14 +195,14 @@ impl Follower {
         Ok(())
     }
 
-    /// Copies what changed until nothing is left.
+    /// Copies changes until the change feed is empty.
     fn finish(&mut self, carrier: &Carrier<'_>, watch: Watcher<'_>) -> Result<(), BackupError> {
         while self.step(carrier, watch)?.0 > 0 {}
         Ok(())
     }
 }
 
-/// How many owners have to agree on each item of a table when none may be missed.
+/// Returns the read quorum that covers every replica of a table, so that no write can be missed.
 fn all(table: &Found, cluster: &Cluster) -> u32 {
     table.definition.n.min(cluster.members)
 }

@@ -1,28 +1,25 @@
-//! The file of a backup, and its tables.
+//! The backup file, an SQLite database, and its schema.
 //!
 //! ```text
-//! items           as of the newest whole run; what people query
-//! earlier_items   what was replaced or deleted since an earlier run that is kept
-//! backups         the runs
-//! tables          the tables as the latest run that read them found them; one that no owner was
-//!                 asked about is gone from the cluster
-//! modules         the reconcilers' modules
-//! access_keys     who may do what, with the hashes of secrets and not the secrets
-//! stored          of each item a checksum, the hash of its state, and its siblings where its
-//!                 value does not say all
-//! places          the items in the order in which nodes go through a table
-//! sums            what the partitions of the cluster added up to when the newest run began, by
-//!                 which the next one finds what changed
-//! notes           the cluster, whose tables the sums are good for, and how long earlier states
-//!                 are kept
+//! items           items as of the latest completed run; the table that users query
+//! earlier_items   item versions replaced or deleted since a retained earlier run
+//! backups         one row per run
+//! tables          table definitions per run; owners_read = 0 marks a dropped table
+//! modules         reconciler modules
+//! access_keys     permissions and hashes of secrets, never the secrets themselves
+//! stored          per item: checksum, state hash, and siblings if the value alone is not enough
+//! places          item keys in the order in which nodes scan a table
+//! sums            partition checksums at the start of the latest run, for incremental backups
+//! notes           metadata: the cluster, the tables that the checksums cover, the retention period
 //! ```
 //!
-//! Strict tables with a history have two more, see `history.rs`.
+//! The `history` module adds two more tables for point-in-time restore of strict tables.
 //!
-//! Promises: only a backup is opened, and a file of a newer format is refused and not changed. The
-//! file is not in WAL mode, so it is one file, and only its owner may read it. If a run was killed
-//! while it changed the file, the next program that opens the file finds the backup from before
-//! that run.
+//! Guarantees:
+//! - A file that is not a backup, or has a newer format, is rejected and left unchanged.
+//! - The backup is a single file (no WAL mode) that only its owner can read.
+//! - If a run is killed while writing, the next process to open the file rolls it back to the
+//!   previous backup.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -34,28 +31,28 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, OptionalExtension};
 use crate::BackupError;
 use crate::held::Held;
 
-/// `KFB1`.
+/// SQLite application id of a backup file: `KFB1` in ASCII.
 const APPLICATION_ID: i64 = 0x4b46_4231;
-/// Where the header of a database has the application's id: four bytes, the highest first
+/// Offset of the application id in the SQLite header, a 4-byte big-endian integer
 /// (<https://sqlite.org/fileformat2.html>).
 const APPLICATION_ID_AT: u64 = 68;
-/// The format that this release writes.
+/// Backup format version that this release writes.
 const FORMAT: i64 = 1;
-/// How much of a file a connection caches. With less, a transaction that changes one percent of a
-/// million items would write pages before its end, and wait for the disk each time.
+/// Page cache size per connection. With a smaller cache, a transaction that changes 1% of a million
+/// items would spill pages before it commits, with an fsync each time.
 pub const CACHE_KIB: i64 = 32 * 1024;
-/// The same where each page is read once.
+/// Page cache size for sequential scans, which read each page once.
 const SCAN_CACHE_KIB: i64 = 2 * 1024;
 
-/// How long a reader of the file waits for a run that changes it, and a run for a reader.
+/// SQLite busy timeout: how long a reader waits for a backup run that is writing, and vice versa.
 pub const OTHERS: Duration = Duration::from_secs(30);
 
-/// The columns of `items`, in their order.
+/// Column names of the `items` table, in schema order.
 pub const COLUMNS: &str = "table_name, partition_key, sort_key, value, content_type, written_at, \
                            expires, siblings, conflict, partition_key_bytes, sort_key_bytes, \
                            value_bytes, backup, id";
 
-/// The same with their types.
+/// Column definitions shared by the `items` and `earlier_items` tables.
 const TYPED: &str = "
     table_name TEXT NOT NULL, partition_key TEXT, sort_key TEXT,
     value TEXT, content_type TEXT,
@@ -89,25 +86,26 @@ const SCHEMA: &str = "
     CREATE TABLE notes (name TEXT PRIMARY KEY, value TEXT NOT NULL) WITHOUT ROWID;
 ";
 
-/// The index is made at the end of the first run, so that its cost is paid only once.
+/// Creates the key index. Runs at the end of the first backup, so that the bulk load does not have
+/// to maintain the index.
 pub const INDEX: &str = "CREATE INDEX items_by_key ON items (partition_key, table_name, sort_key);";
 
-/// Whether the file's header says that it is a backup.
+/// Returns true if the SQLite header has the application id of a backup.
 fn is_ours(file: &Held) -> bool {
     let mut id = [0; 4];
     let read = file.read_exact_at(&mut id, APPLICATION_ID_AT);
     read.is_ok() && i64::from(u32::from_be_bytes(id)) == APPLICATION_ID
 }
 
-/// Has SQLite undo the half-written changes of a killed run, if there are any: then a journal lies
-/// beside the file, and a connection that may only read cannot undo them.
+/// Makes SQLite roll back the hot journal of a killed run, if there is one. A read-only connection
+/// cannot do that itself.
 fn roll_back(path: &Path) {
     let mut journal = path.as_os_str().to_owned();
     journal.push("-journal");
     if !Path::new(&journal).exists() {
         return;
     }
-    // If this fails, the later read fails as well and gives the reason.
+    // Errors are ignored here: the read that follows fails too and reports the cause.
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     if let Ok(connection) = Connection::open_with_flags(path, flags) {
         let looked = connection.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()));
@@ -115,7 +113,8 @@ fn roll_back(path: &Path) {
     }
 }
 
-/// Whether a run's collecting file cannot be used, and no other process is using it.
+/// Returns true if the error means that the staging file is unusable, rather than locked by another
+/// process.
 fn is_unusable(error: &BackupError) -> bool {
     match error {
         BackupError::NotOurs(_) | BackupError::Newer { .. } => true,
@@ -123,7 +122,7 @@ fn is_unusable(error: &BackupError) -> bool {
         BackupError::Sqlite { source, .. } => matches!(
             source.sqlite_error_code(),
             Some(
-                // Another user's run may have left the file, such as one of root's.
+                // The file may have been left by a run under another user, such as root.
                 ErrorCode::CannotOpen
                     | ErrorCode::PermissionDenied
                     | ErrorCode::ReadOnly
@@ -135,11 +134,12 @@ fn is_unusable(error: &BackupError) -> bool {
     }
 }
 
-/// Deletes a run's collecting file.
+/// Deletes a staging file and its rollback journal.
 pub fn throw_away(path: &Path) -> Result<(), BackupError> {
     let mut journal = path.as_os_str().to_owned();
     journal.push("-journal");
-    // In the other order, a crash in between would leave a database that seems whole.
+    // Delete the database first. Otherwise a crash in between would leave a half-written database
+    // without its journal.
     for path in [path, Path::new(&journal)] {
         match std::fs::remove_file(path) {
             Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -151,25 +151,26 @@ pub fn throw_away(path: &Path) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// A database, and its path for errors.
+/// An open backup or staging file, with its path for error messages.
 pub struct File<'p> {
-    /// Dropped first.
+    /// The SQLite connection. Declared first so that it is dropped before the file handle.
     pub connection: Connection,
-    /// Without this, a second opening of the file in this process would take this connection's
-    /// locks away.
+    /// Shared handle that protects the connection's POSIX locks, which closing a second descriptor
+    /// for this file would release.
     _held: Held,
     pub path: &'p Path,
 }
 
 impl<'p> File<'p> {
-    /// Opens a backup. A connection that only reads sees one state of the file until it is closed,
-    /// and runs wait for that.
+    /// Opens a backup. A read-only connection sees one snapshot until it is closed, and blocks
+    /// backup runs from committing.
     pub fn open(path: &'p Path, writes: bool) -> Result<Self, BackupError> {
         let kind = match writes {
             true => OpenFlags::SQLITE_OPEN_READ_WRITE,
             false => OpenFlags::SQLITE_OPEN_READ_ONLY,
         };
-        // SQLite itself only reports that it cannot open a file that does not exist.
+        // Open the file first for a precise error: SQLite reports a missing file only as "cannot
+        // open".
         let held = Held::open(path).and_then(|file| match file.metadata()?.is_dir() {
             true => Err(io::ErrorKind::IsADirectory.into()),
             false => Ok(file),
@@ -184,7 +185,7 @@ impl<'p> File<'p> {
         let file = File { connection, _held: held, path };
         file.read(file.connection.busy_timeout(OTHERS))?;
         if !writes {
-            // The transaction begins with the first read.
+            // The transaction is deferred: the first read takes the shared lock.
             file.run("BEGIN")?;
         }
         file.check()?;
@@ -192,8 +193,7 @@ impl<'p> File<'p> {
         Ok(file)
     }
 
-    /// Says that the file will be read from its beginning to its end, so that no page is kept for
-    /// another look.
+    /// Shrinks the page cache before a sequential scan, which never revisits a page.
     pub fn read_through(&self) -> Result<(), BackupError> {
         self.run(&format!("PRAGMA cache_size = -{SCAN_CACHE_KIB}"))
     }
@@ -202,7 +202,7 @@ impl<'p> File<'p> {
         self.read(self.connection.query_row(sql, [], |row| row.get(0)))
     }
 
-    /// Checks that the file is a backup of a known format.
+    /// Fails unless the file is a backup in a supported format.
     fn check(&self) -> Result<(), BackupError> {
         let path = self.path.to_owned();
         let found = self.number("PRAGMA user_version")?;
@@ -213,8 +213,8 @@ impl<'p> File<'p> {
         }
     }
 
-    /// Opens the collecting file of a run, and makes it if need be. Only one process may have it
-    /// open. What an earlier run left there only saves time: if it cannot be used, it is deleted.
+    /// Opens or creates the staging file of a backup run, with an exclusive lock. A file left by an
+    /// interrupted run only saves time, so it is deleted if it is unusable.
     pub fn collect(path: &'p Path) -> Result<Self, BackupError> {
         match File::collect_in(path) {
             Err(error) if is_unusable(&error) => {
@@ -231,11 +231,11 @@ impl<'p> File<'p> {
         let connection = Connection::open(path);
         let connection = connection.map_err(|source| BackupError::sqlite(path, source))?;
         let file = File { connection, _held: held, path };
-        // Another run keeps the file open for long, or is about to end.
+        // Do not wait for the lock: another run holds it until that run has finished with the file.
         file.read(file.connection.busy_timeout(Duration::ZERO))?;
         file.keep_together()?;
         file.run("PRAGMA locking_mode = EXCLUSIVE; BEGIN EXCLUSIVE")?;
-        // A run that was killed as it began has left an empty database.
+        // A run that was killed right after it started leaves an empty database.
         let is_new = file.number("SELECT count(*) FROM sqlite_schema")? == 0;
         if !is_new {
             file.check()?;
@@ -264,8 +264,8 @@ impl<'p> File<'p> {
         Ok(file)
     }
 
-    /// Lets SQLite put its temporary files beside the backup: elsewhere there may be no room, or no
-    /// permission to write.
+    /// Puts SQLite's temporary files next to the backup, because the default directory may be full
+    /// or read-only.
     fn keep_together(&self) -> Result<(), BackupError> {
         let folder = self.path.parent().map(Path::to_string_lossy);
         let folder = folder.filter(|folder| !folder.is_empty());
@@ -273,12 +273,12 @@ impl<'p> File<'p> {
         self.run(&format!("PRAGMA temp_store_directory = '{folder}'"))
     }
 
-    /// Runs statements.
+    /// Executes a batch of SQL statements.
     pub fn run(&self, sql: &str) -> Result<(), BackupError> {
         self.connection.execute_batch(sql).map_err(|source| BackupError::sqlite(self.path, source))
     }
 
-    /// The value of a note.
+    /// Returns a value from the `notes` metadata table, or `None` if it is not set.
     pub fn note(&self, name: &str) -> Result<Option<String>, BackupError> {
         let found =
             self.connection
@@ -286,18 +286,18 @@ impl<'p> File<'p> {
         self.read(found.optional())
     }
 
-    /// Sets a note.
+    /// Sets a value in the `notes` metadata table.
     pub fn set_note(&self, name: &str, value: &str) -> Result<(), BackupError> {
         self.read(set_note(&self.connection, "main", name, value))
     }
 
-    /// Adds the file's path to an error of SQLite.
+    /// Converts an SQLite error to a `BackupError` that includes the file's path.
     pub fn read<T>(&self, result: rusqlite::Result<T>) -> Result<T, BackupError> {
         result.map_err(|source| BackupError::sqlite(self.path, source))
     }
 }
 
-/// Sets a note in one of the files that a connection has attached.
+/// Sets a value in the `notes` metadata table of the attached database `schema`.
 pub fn set_note(
     connection: &Connection,
     file: &str,
@@ -321,14 +321,13 @@ mod tests {
         file.set_note("state", "before").expect("noted");
         drop(file);
         let file = File::open(&path, true).expect("it opens");
-        // With these settings SQLite writes changes at once, long before the end of the
-        // transaction.
+        // A one-page cache makes SQLite spill changes to the file before the commit.
         file.run("PRAGMA cache_size = 1; PRAGMA cache_spill = 1; BEGIN").expect("begun");
         for number in 0..2_000 {
             file.set_note(&format!("note {number}"), "after").expect("noted");
         }
         file.set_note("state", "after").expect("noted");
-        // These are the files after a kill.
+        // Copying the database and journal mid-transaction simulates a killed process.
         for end in ["", "-journal"] {
             let name = |name: &str| at(&format!("{name}{end}"));
             std::fs::copy(name("all.backup"), name("killed.backup")).expect("copied");
@@ -347,7 +346,8 @@ mod tests {
         let second = File::collect(&path);
         assert!(matches!(second, Err(BackupError::Busy(_))));
         drop(first);
-        // The first run has ended, and its file has been renamed or deleted.
+        // Simulate a run that opens the staging file just before the first run renames or deletes
+        // it.
         let late = File::collect(&path).expect("it is free");
         std::fs::remove_file(&path).expect("it goes");
         assert!(matches!(late.set_note("a", "b"), Err(BackupError::Busy(_))));

@@ -1,9 +1,10 @@
-//! Fills a closed table: sends its items in parcels, and counts them at the end.
+//! Loads a table during a restore: sends its items in batches, then verifies the item count.
 //!
-//! Promises: a parcel is closed before it grows too large, so that an item of any size travels
-//! alone at worst; the parcels that wait or are under way hold [`TOGETHER_BYTES`] for each sender, or one item that
-//! is larger; an item that the cluster refuses is left out and named, and the others are still
-//! sent.
+//! Guarantees:
+//! - A batch is flushed before it exceeds its size limit. An oversized item is sent alone.
+//! - Queued and in-flight batches hold at most [`MAX_BATCH_BYTES`] per sender, or one oversized
+//!   item.
+//! - An item that the cluster rejects is skipped and reported, and the other items are still sent.
 
 use std::collections::{BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -23,18 +24,19 @@ use crate::restore::{RestorePlan, Restored, Target};
 use crate::source::{Cluster, Source, definition};
 use crate::{BackupError, Progress, Watcher, history};
 
-/// How many items a parcel may have, and how many bytes. A larger item is a parcel of its own.
+/// Maximum number of items in a write batch.
 const TOGETHER: usize = 500;
 const TOGETHER_BYTES: usize = 4 << 20;
-/// How many items of a table may be refused before the table counts as the cause.
+/// Number of rejected items after which the restore of a table fails, since the cause is probably
+/// the table itself.
 const MAX_REFUSED: usize = 100;
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Limits how many bytes of parcels wait or are under way. Each counts until it is answered. A larger
-/// one is sent while no other is.
+/// Limits the total bytes of queued and in-flight batches (backpressure). A batch larger than the
+/// limit is admitted when no other batch is pending.
 struct Room {
     most_bytes: usize,
     held: Mutex<usize>,
@@ -42,12 +44,12 @@ struct Room {
 }
 
 impl Room {
-    /// Room for a full parcel for each sender.
+    /// Creates a semaphore with capacity for one full batch per sender.
     fn new(senders: usize) -> Self {
         Room { most_bytes: senders * TOGETHER_BYTES, held: Mutex::default(), left: Condvar::new() }
     }
 
-    /// Waits until there is room for this many bytes.
+    /// Blocks until `bytes` of capacity are available, then reserves them.
     fn enter(&self, bytes: usize) {
         let is_full = |held: &mut usize| *held > 0 && *held + bytes > self.most_bytes;
         let held = self.left.wait_while(lock(&self.held), is_full);
@@ -60,11 +62,11 @@ impl Room {
     }
 }
 
-/// Some items in the form in which they are sent.
+/// A batch of items in wire format.
 #[derive(Default)]
 struct Parcel {
     body: Vec<u8>,
-    /// Where each item ends in the body.
+    /// End offset of each item in `body`.
     ends: Vec<usize>,
 }
 
@@ -74,27 +76,28 @@ impl Parcel {
         self.ends.push(self.body.len());
     }
 
-    /// Whether the parcel has to be closed before an item of this many bytes.
+    /// Returns true if the batch must be flushed before an item of `next_bytes` is added.
     fn is_full(&self, next_bytes: usize) -> bool {
         self.ends.len() >= TOGETHER
             || !self.ends.is_empty() && self.body.len() + next_bytes > TOGETHER_BYTES
     }
 }
 
-/// What the sending threads share.
+/// State shared by the threads that send batches.
 struct Sending<'a> {
     table: &'a str,
-    /// How many nodes must have stored an item.
+    /// Write quorum.
     w: u32,
     parcels: Mutex<Receiver<Parcel>>,
     room: Room,
     is_over: AtomicBool,
-    /// Items that were refused, with the reasons.
+    /// Names of the items that the cluster rejected, with the reasons.
     refused: Mutex<Vec<(String, String)>>,
 }
 
 impl Sending<'_> {
-    /// Sends parcels until there are no more. After an error it only takes them, to make room.
+    /// Sends batches until the channel closes. After an error, keeps draining the channel so that
+    /// the producer does not block.
     fn work(&self, source: &Source) -> Result<(), BackupError> {
         let mut done = Ok(());
         loop {
@@ -114,8 +117,8 @@ impl Sending<'_> {
         }
     }
 
-    /// Sends the items of a parcel that end at these places. If the cluster refuses them because of
-    /// one item, this finds out which.
+    /// Sends the items of `batch` from offset `start` to the last of `end_offsets`. If the cluster
+    /// rejects an item, bisects the range to isolate it.
     fn send(
         &self,
         source: &Source,
@@ -138,7 +141,7 @@ impl Sending<'_> {
         }
     }
 
-    /// Notes that an item is left out.
+    /// Records a rejected item. Fails once `MAX_REJECTED_ITEMS` have been recorded.
     fn refuse(&self, item: &[u8], what: String, problem: Box<Problem>) -> Result<(), BackupError> {
         let mut refused = lock(&self.refused);
         if refused.len() >= MAX_REFUSED {
@@ -153,12 +156,13 @@ impl Sending<'_> {
     }
 }
 
-/// Whether a refusal is about the items that were sent, so that others may be accepted.
+/// Returns true if the error is caused by the items sent, so that other items may still be
+/// accepted.
 fn is_about_items(problem: &Problem) -> bool {
     matches!(problem.status, 400 | 413 | 422) && problem.code != "invalid_table"
 }
 
-/// Fills the tables of a restore.
+/// Loads items from a backup file into the tables being restored.
 pub struct Filling<'a> {
     pub plan: &'a RestorePlan,
     pub file: &'a File<'a>,
@@ -167,18 +171,19 @@ pub struct Filling<'a> {
     pub sources: &'a [Source],
 }
 
-/// What has been sent to a table.
+/// Summary of the items sent to one table.
 struct Sent {
     restored: Restored,
-    /// The ends of the items that expire: some may expire before they are counted.
+    /// Expiry time and sequence number of each item with a TTL. Such items may expire before the
+    /// final count.
     ends: BTreeSet<(u64, u64)>,
 }
 
 impl Filling<'_> {
-    /// Sends a table's items, and counts them.
+    /// Sends a table's items to the cluster, then verifies the item count.
     pub fn fill(&self, target: &Target, watch: Watcher<'_>) -> Result<Restored, BackupError> {
         let n = definition(&target.latest.json())?.n;
-        // These are eight bytes for each item that an earlier attempt has sent.
+        // Hashes of the keys that an interrupted restore has already written, at 8 bytes per item.
         let mut present = HashSet::new();
         if target.resumed {
             self.count(target, n, &mut |key| {
@@ -223,7 +228,7 @@ impl Filling<'_> {
         Ok(restored)
     }
 
-    /// Calls back with the keys that the table has.
+    /// Scans the target table and calls `visit` for each key.
     fn count(
         &self,
         target: &Target,
@@ -246,7 +251,8 @@ impl Filling<'_> {
         }
     }
 
-    /// Makes parcels of the items that the file has and the table lacks.
+    /// Reads the table's items from the backup and queues those missing from the cluster in
+    /// batches.
     fn read(
         &self,
         target: &Target,
@@ -299,7 +305,7 @@ impl Filling<'_> {
     }
 }
 
-/// The beginning of a key's hash.
+/// Returns the first 8 bytes of the key's digest.
 pub fn hash(key: &ItemKey) -> u64 {
     let digest = crate::protocol::catalog::Digest::of(key.as_bytes()).0;
     let mut first = [0; 8];

@@ -1,5 +1,5 @@
-//! Checks whether a restore can use what the file has. [`verify`](crate::verify) asks this long
-//! before, and a restore before it writes anything.
+//! Checks that the items in a backup can be restored. Used by [`verify`](crate::verify), and by a
+//! restore before it writes anything.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,20 @@ use crate::join::Latest;
 use crate::protocol::format::frame::MAX_FRAME_BYTES;
 use crate::source::definition;
 
-/// A table that is to be restored.
+/// Expected and actual item counts of a table to be restored.
 struct Table {
-    /// Whether the table has sort keys; none where its definition cannot be read.
+    /// Whether the table has sort keys. `None` if its definition cannot be parsed.
     sort_keys: Option<bool>,
-    /// How many items the backup found in the table, and how many usable ones the file has.
+    /// Number of items that the backup run recorded for the table.
     expected: u64,
     found: u64,
 }
 
-/// The counts of some tables.
+/// Validates the items of the tables to be restored and counts them per table.
 pub struct Fitness(BTreeMap<String, Table>);
 
 impl Fitness {
-    /// Begins with these tables, as a backup found them.
+    /// Creates a validator for the given backed-up tables.
     pub fn of<'a>(tables: impl IntoIterator<Item = &'a (String, Latest)>) -> Self {
         let table = |(name, latest): &(String, Latest)| {
             let definition = definition(&latest.json()).ok();
@@ -35,14 +35,15 @@ impl Fitness {
         Fitness(tables.into_iter().map(table).collect())
     }
 
-    /// Whether a damaged item of this name may belong to one of these tables.
+    /// Returns true if the corrupt item `name` may belong to one of the validated tables.
     pub fn has(&self, name: &str) -> bool {
-        // A name without a table may belong to any.
+        // A name without a table prefix may belong to any table.
         let table = name.split_once('/').map(|(table, _)| table);
         table.is_none_or(|table| self.0.contains_key(table))
     }
 
-    /// Counts an item, and returns why every cluster would refuse it, if so.
+    /// Counts an item. Returns the reason why any cluster would reject it, or `None` if it is valid
+    /// or its table is not being validated.
     pub fn check(&mut self, item: &Item) -> Option<&'static str> {
         let table = self.0.get_mut(&item.table)?;
         table.found += 1;
@@ -57,8 +58,8 @@ impl Fitness {
         item.set().is_none().then_some("its siblings cannot be read")
     }
 
-    /// The tables that have another number of items than they should. An item that was deleted from
-    /// the file may leave no other trace.
+    /// Returns the tables whose item count differs from the recorded count, each with a message.
+    /// The count may be the only evidence that an item was deleted from the file.
     pub fn lacking(&self) -> impl Iterator<Item = (String, String)> {
         let tables = self.0.iter();
         let lacking = tables.filter(|(_, table)| table.found != table.expected);

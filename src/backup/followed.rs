@@ -1,8 +1,8 @@
-//! Uses the changes that tables keep: a later run reads only the changed items, and need not
-//! compare anything.
+//! Uses a table's change feed for incremental backups, so that a run finds the changed items
+//! without comparing checksums.
 //!
-//! Promises: a run reads everything that changed before it began; where the nodes no longer have
-//! the changes, or the table is another one, the run finds the changes in the usual way.
+//! Guarantees: a run reads everything that changed before it started. If the changes are no longer
+//! retained, or the table was recreated, the run falls back to comparing checksums.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::IntoFuture;
@@ -19,28 +19,30 @@ use crate::protocol::merkle::{MAX_WIDTH, bucket_of};
 use crate::reading::{Changed, Table};
 use crate::source::{Cluster, Found, Source};
 
-/// The most items that an answer has.
+/// Maximum number of items in a change feed response.
 const LIMIT: usize = 1_000;
-/// An answer with fewer items, fewer bytes and less time than this has all changes that there were.
+/// A response below this size, `PAGE_LIMIT` and `LAST_PAGE_MAX_MS` was not truncated, so it reaches
+/// the end of the change feed.
 const SMALL_BYTES: usize = 1 << 20;
 const SHORT_MS: u64 = 500;
 
-/// The changed buckets of a table, by partition.
+/// The hash buckets of a table that contain changed items, by partition.
 pub type Since = BTreeMap<u32, Changed>;
 
-/// The name of the note with a table's cursor.
+/// Returns the metadata key under which a table's change feed cursor is stored.
 pub fn note(table: &str) -> String {
     format!("changes of {table}")
 }
 
-/// The present end of a table's changes; none if it keeps none.
+/// Returns a cursor at the current end of the table's change feed, or `None` if the table has no
+/// change feed.
 fn cursor(source: &Source, table: &Found) -> Result<Option<String>, BackupError> {
     Ok(ask(source, table, "")?.map(|changes| changes.cursor))
 }
 
-/// Notes where the next run begins to follow the tables that keep their changes, before any of them
-/// is read. Nothing is noted for tables that were read from too few owners: the next run may not
-/// build on those.
+/// Saves each table's change feed cursor for the next run. Must be called before any table is read.
+/// A table read from less than a majority of its replicas gets no cursor, because the next run
+/// cannot build on that read.
 pub fn note_cursors(
     tables: &[Table],
     source: &Source,
@@ -59,7 +61,8 @@ pub fn note_cursors(
     Ok(())
 }
 
-/// The changes since a cursor, and their end; none if no node can tell.
+/// Returns the buckets that changed since `cursor` and the new cursor, or `None` if the change feed
+/// is unavailable.
 pub fn since(
     source: &Source,
     cluster: &Cluster,
@@ -79,7 +82,7 @@ pub fn since(
         for change in &changes.items {
             bytes += match &change.item.found {
                 Shown::Value(value) => value.bytes.len(),
-                // The size is unknown, so this is an estimate.
+                // The item's size is unknown, so use an estimate.
                 _ => SMALL_BYTES / LIMIT,
             };
             let (partition_key, sort_key) = (change.key.partition(), change.key.sort());
@@ -99,7 +102,8 @@ pub fn since(
     }
 }
 
-/// Asks for changes; none where the nodes cannot tell them.
+/// Fetches one page of the change feed. Returns `None` if the table has no change feed or the node
+/// rejects the request.
 fn ask(source: &Source, table: &Found, cursor: &str) -> Result<Option<Changes>, BackupError> {
     if table.definition.changes.is_none() {
         return Ok(None);
@@ -108,7 +112,7 @@ fn ask(source: &Source, table: &Found, cursor: &str) -> Result<Option<Changes>, 
     let call = call.since(cursor).parameter("limit", LIMIT);
     match source.wait(call.into_future()) {
         Ok(changes) => Ok(Some(changes)),
-        // The table is read in the usual way.
+        // The caller falls back to comparing checksums.
         Err(ClientError::Refused(problem)) => {
             tracing::debug!(table = %table.name, %problem, "changes cannot be had");
             Ok(None)

@@ -1,17 +1,18 @@
-//! Histories of strict tables in a backup, by which a restore goes back to any second.
+//! Point-in-time restore of strict tables from the change history stored in a backup.
 //!
-//! A run reads a table page by page, so its items are of no single moment. Afterwards it fetches the table's
-//! history. A restore takes the items of the newest run, and undoes each change that came after the second that is
-//! wanted; without one, after the beginning of that run. A transaction has the time of its earliest record. If a
-//! change is undone, so are the later ones of its item and the rest of its transaction, whatever clocks say.
+//! A backup run scans a table page by page, so the items are not a consistent snapshot. After the
+//! scan, the run fetches the table's history. A restore starts from the items of the latest run and
+//! undoes every change after the requested time, which defaults to the start of that run. A
+//! transaction's time is the time of its earliest record. Undoing a change also undoes all later
+//! changes to the same item and the rest of its transaction, regardless of their timestamps.
 //!
 //! ```text
-//! history     a row for each change: its item, time and transaction, and the item before it
-//! histories   for each table and run: from when to when it can be restored, and where the next run goes on
+//! history     one row per change: item key, time, transaction id and previous item state
+//! histories   per table and run: the restorable time range and the cursors for the next run
 //! ```
 //!
-//! Promises: a restored table has each transaction whole or not at all, and so have several that are restored as of
-//! one time.
+//! Guarantees: transactions are restored atomically, also across several tables that are restored
+//! to the same time.
 
 use std::collections::BTreeMap;
 
@@ -40,7 +41,8 @@ const SCHEMA: &str = "
         until_us INTEGER NOT NULL, shelf BLOB NOT NULL, places TEXT NOT NULL,
         PRIMARY KEY (table_name, backup));";
 
-/// For each item of the table `?2` that changed after the time `?1`, what it was then.
+/// Finds, for each item of table `?2` that changed after time `?1`, the first change to undo. That
+/// record holds the item's state at `?1`.
 const REWIND: &str = "
     WITH RECURSIVE undone (id) AS (
         SELECT id FROM history AS one WHERE at_us > ?1 AND NOT EXISTS (
@@ -54,11 +56,11 @@ const REWIND: &str = "
     INSERT INTO temp.rewound
     SELECT item_key, id, min(place) FROM history WHERE id IN undone AND table_name = ?2 GROUP BY item_key";
 
-/// How long before the oldest second that can be restored records are kept, in microseconds: those of one
-/// transaction are written within seconds of each other, and clocks differ.
+/// Extra retention before the oldest restorable time, in microseconds. Covers clock skew and the
+/// few seconds over which one transaction's records are written.
 const MARGIN_US: i64 = 30_000_000;
 
-/// One run of a backup.
+/// Number and timestamps of a backup run.
 #[derive(Clone, Copy)]
 pub struct Run {
     pub backup: i64,
@@ -70,7 +72,8 @@ fn has_histories(file: &File<'_>) -> Result<bool, BackupError> {
     file.read(file.connection.table_exists(None, "histories"))
 }
 
-/// Adds the history of a table whose items this run has read.
+/// Appends a table's new history records to the backup, after the run has scanned the table's
+/// items.
 pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Result<(), BackupError> {
     let (name, sql) = (&table.name, &file.connection);
     let Some(kept_us) = table.definition.history.map(|kept_ms| kept_ms as i64 * 1_000) else {
@@ -79,7 +82,7 @@ pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Resul
     file.run(SCHEMA)?;
     let settled = source.settled(name)?;
     let (begun_us, oldest_us) = (run.begun_us as i64, run.now_us as i64 - kept_us);
-    // The last run counts if the cluster has kept all that came since.
+    // Resume from the previous run only if the cluster still retains every change since then.
     let last = sql.query_row(
         "SELECT since_us, places FROM histories WHERE table_name = ?1 AND shelf = ?2 AND until_us > ?3
          ORDER BY backup DESC",
@@ -104,7 +107,7 @@ pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Resul
         }
         add(file, name, source.records(name, &wanted)?, &mut places)?;
     }
-    // Nobody knows since when the history was kept before its first record.
+    // It is unknown when history was enabled, so the restorable range starts at the first record.
     let first =
         sql.query_row("SELECT min(at_us) FROM history WHERE table_name = ?1", [name], |row| {
             row.get(0)
@@ -120,7 +123,8 @@ pub fn fetch(file: &File<'_>, source: &Source, table: &Found, run: Run) -> Resul
     forget(file, name, "AND at_us < ?2", &[since_us - MARGIN_US])
 }
 
-/// Removes the records of a table, or those of them for which this holds, and the runs that need them.
+/// Deletes a table's history records that match the SQL `condition`, and the restorable ranges that
+/// depend on them.
 fn forget(file: &File<'_>, table: &str, which: &str, before_us: &[i64]) -> Result<(), BackupError> {
     if !has_histories(file)? {
         return Ok(());
@@ -136,7 +140,7 @@ fn forget(file: &File<'_>, table: &str, which: &str, before_us: &[i64]) -> Resul
     Ok(())
 }
 
-/// Writes the records of one answer, and moves the reader's places on.
+/// Inserts the history records of one response and advances the cursor of each Raft group.
 fn add(
     file: &File<'_>,
     table: &str,
@@ -178,7 +182,8 @@ fn add(
     file.read(all.commit())
 }
 
-/// The tables that can be restored as of a time, or else of their last run's beginning: that run, and the moment.
+/// Returns the run number and restore time of each table that can be restored to `at_us`. The time
+/// defaults to, and is capped at, the start of the table's latest run.
 pub fn moments(
     file: &File<'_>,
     at_us: Option<u64>,
@@ -199,7 +204,8 @@ pub fn moments(
     file.read(all())
 }
 
-/// Calls back with each item that a table has in its run, or had at its moment.
+/// Calls `visit` for each item of a backed-up table, rewound to the table's restore time if it has
+/// one.
 pub fn each_item(
     file: &File<'_>,
     table: &str,
@@ -249,8 +255,8 @@ pub fn each_item(
 mod tests {
     use super::*;
 
-    /// The changes of the table `t` that are the first to be undone of their items, by their places. Each change
-    /// has a table, an item, a time and perhaps a transaction; its place is that in the list.
+    /// Returns the index in `changes` of the first change to undo for each item of table `t`. A
+    /// change is (table, item, time, transaction id).
     fn undone(changes: &[(&str, &str, i64, Option<&str>)], at_us: i64) -> Vec<i64> {
         let sql = rusqlite::Connection::open_in_memory().expect("memory");
         let rewound = "CREATE TEMP TABLE rewound (item_key, id, place)";

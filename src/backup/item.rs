@@ -1,8 +1,10 @@
-//! One item of a backup: the columns that people read, and what a restore needs besides.
+//! An item in a backup: the columns that users query, plus the data that a restore needs.
 //!
-//! Promises: text and JSON are stored byte for byte, and other bytes in columns of their own, so
-//! that every column has one type; reading an item back gives what the cluster had: values, types,
-//! times, ends, and all siblings in their order.
+//! Guarantees:
+//! - Text and JSON are stored byte for byte. Binary data goes into separate columns, so that every
+//!   column has a single type.
+//! - Items round-trip exactly: values, content types, timestamps, expiry times and all siblings in
+//!   order.
 
 use bytes::Bytes;
 use rusqlite::{Row, Statement};
@@ -15,28 +17,28 @@ use crate::protocol::format::copies;
 use crate::protocol::id::{ItemKey, NodeId, TableId};
 use crate::protocol::siblings::{SiblingSet, Version};
 
-/// The sum of the checksums of many items, in any order.
+/// Checksum of one item, or the order-independent wrapping sum of many item checksums.
 pub type Sum = u128;
 
-/// An item, as the table `items` has it.
+/// A row of the backup's `items` table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Item {
     pub table: String,
     pub partition_key: Field,
-    /// None in tables without sort keys.
+    /// `None` in tables without sort keys.
     pub sort_key: Option<Field>,
-    /// None where the siblings could not be folded.
+    /// The merged value, or `None` if the siblings could not be merged.
     pub value: Option<Field>,
     pub content_type: Option<String>,
     pub written_at: String,
     pub expires: Option<String>,
     pub siblings: u32,
     pub conflict: Option<String>,
-    /// The siblings as nodes store them, if the value does not contain everything.
+    /// The sibling set in storage format. `None` if the other fields are enough to rebuild it.
     pub stored: Option<Vec<u8>>,
 }
 
-/// A key or a value: text where the bytes are text.
+/// A key or value, stored as text if it is valid UTF-8 without NUL bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Field {
     Text(String),
@@ -51,7 +53,7 @@ impl Default for Field {
 
 impl Field {
     pub fn new(bytes: Vec<u8>) -> Self {
-        // Programs in C take the first zero byte of a text for its end.
+        // C programs would truncate the text at the first NUL byte.
         match String::from_utf8(bytes) {
             Ok(text) if !text.contains('\0') => Field::Text(text),
             Ok(text) => Field::Bytes(text.into_bytes()),
@@ -88,18 +90,18 @@ impl Field {
 }
 
 impl Item {
-    /// The item's key, without a table's id.
+    /// Returns the item's key, with a placeholder table id.
     pub fn key(&self) -> ItemKey {
         let sort_key = self.sort_key.as_ref().map(Field::as_bytes);
         ItemKey::new(TableId(0), self.partition_key.as_bytes(), sort_key)
     }
 
-    /// The item's name for people: `carts/alice`.
+    /// Returns the item's display name, such as `carts/alice`.
     pub fn name(&self) -> String {
         name_of(&self.table, &self.key())
     }
 
-    /// A checksum of all the item's fields.
+    /// Computes a checksum over all fields of the item.
     pub fn checksum(&self) -> Sum {
         fn plain(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
             Some((&[], bytes))
@@ -107,7 +109,7 @@ impl Item {
         fn text(text: &str) -> Option<(&[u8], &[u8])> {
             plain(text.as_bytes())
         }
-        // Text and bytes have different checksums, even with the same content.
+        // The type tag gives text and bytes with equal content different checksums.
         fn field(field: &Field) -> Option<(&[u8], &[u8])> {
             let kind: &[u8] = if field.text().is_some() { &[1] } else { &[0] };
             Some((kind, field.as_bytes()))
@@ -138,8 +140,8 @@ impl Item {
         Sum::from_le_bytes(sum)
     }
 
-    /// Writes the item, by a statement with a parameter for each of
-    /// [`COLUMNS`](super::file::COLUMNS).
+    /// Inserts the item with a statement that has one parameter for each of
+    /// [`ITEM_COLUMNS`](super::file::ITEM_COLUMNS).
     pub fn insert(&self, insert: &mut Statement<'_>, backup: i64, id: i64) -> rusqlite::Result<()> {
         let (sort_key, value) = (self.sort_key.as_ref(), self.value.as_ref());
         insert
@@ -162,8 +164,8 @@ impl Item {
             .map(drop)
     }
 
-    /// Reads the item from a row of [`COLUMNS`](super::file::COLUMNS), followed by its stored
-    /// siblings.
+    /// Reads an item from a row that has [`ITEM_COLUMNS`](super::file::ITEM_COLUMNS) followed by
+    /// the encoded siblings.
     pub fn read(row: &Row<'_>) -> rusqlite::Result<Self> {
         Ok(Item {
             table: row.get(0)?,
@@ -179,7 +181,7 @@ impl Item {
         })
     }
 
-    /// The siblings that the cluster had; none if they cannot be read.
+    /// Rebuilds the item's sibling set. Returns `None` if the stored data cannot be decoded.
     pub fn set(&self) -> Option<SiblingSet> {
         if let Some(stored) = &self.stored {
             let read = copies::read_row(&self.key(), stored);
@@ -198,7 +200,7 @@ impl Item {
     }
 }
 
-/// The name for people of an item in a table: `carts/alice`.
+/// Returns the display name of an item, such as `carts/alice`.
 pub fn name_of(table: &str, key: &ItemKey) -> String {
     let (_, partition_key, sort_key) = key.parts();
     let sort_key = sort_key.map(|key| format!("/{}", key.escape_ascii()));
@@ -206,13 +208,14 @@ pub fn name_of(table: &str, key: &ItemKey) -> String {
     format!("{table}/{partition_key}{}", sort_key.unwrap_or_default())
 }
 
-/// The dot of a single version: a restore gives it another one.
+/// Returns the dot for an item stored without siblings. A restore assigns a new dot.
 fn dot() -> Dot {
     let actor = Actor { node: NodeId::of("a backup"), epoch: Epoch(0) };
     Dot { actor, counter: 1 }
 }
 
-/// Reads a time in the format of the columns, in microseconds since the Unix epoch.
+/// Parses a timestamp column into microseconds since the Unix epoch. Returns `None` if it is
+/// malformed.
 pub fn time_us(text: &str) -> Option<u64> {
     kinfold_api::expires::point(text)
 }

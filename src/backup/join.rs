@@ -1,8 +1,8 @@
-//! The end of a run: adds what it collected to the file, all at once.
+//! Commits a backup run: merges its staging file into the backup file atomically.
 //!
-//! The first run's file simply gets its final name. Later runs change the file in one transaction,
-//! and only read the collecting file: a journal that spans both would leave a file that is useless
-//! without the other one.
+//! The first run renames its staging file. Later runs update the backup in one transaction and only
+//! read the staging file, because a journal spanning both files would make the backup unrecoverable
+//! without the staging file.
 
 use std::fs;
 use std::path::Path;
@@ -21,25 +21,25 @@ use crate::run::{BackupPlan, Report};
 use crate::source::{Cluster, Found};
 use crate::view::Module;
 
-/// A table, as the last run that read it found it.
+/// A table's metadata, as recorded by the latest backup run that read the table.
 pub struct Latest {
-    /// The definition as the cluster showed it.
+    /// The table definition, as the JSON that the cluster returned.
     pub definition: String,
     pub module: Option<String>,
-    /// Whether the cluster no longer had the table.
+    /// Whether the table had been dropped from the cluster.
     pub is_gone: bool,
-    /// How many items the table had.
+    /// Number of items in the table.
     pub items: u64,
-    /// When that run was finished.
+    /// Time at which the backup run finished, in RFC 3339 format.
     pub finished_at: String,
-    /// The run whose items count.
+    /// Number of the backup run to restore items from.
     pub backup: i64,
-    /// The moment to which the table's history takes them back, in microseconds since the Unix epoch.
+    /// Target time of a point-in-time restore, in microseconds since the Unix epoch.
     pub moment_us: Option<u64>,
 }
 
 impl Latest {
-    /// The settings of the table.
+    /// Returns the table's settings, without the read-only fields of the definition.
     pub fn json(&self) -> Map<String, Value> {
         let mut json: Map<String, Value> =
             serde_json::from_str(&self.definition).unwrap_or_default();
@@ -50,12 +50,13 @@ impl Latest {
     }
 }
 
-/// The table as the last whole run found it that read it, if one did.
+/// Returns the table's metadata from the latest completed run that read it, or `None` if no run
+/// did.
 pub fn latest(file: &File<'_>, table: &str) -> Result<Option<Latest>, BackupError> {
     latest_by(file, table, i64::MAX)
 }
 
-/// The same, up to this run.
+/// Returns the table's metadata as of run number `backup`, or `None` if no run had read it by then.
 pub fn latest_by(file: &File<'_>, table: &str, backup: i64) -> Result<Option<Latest>, BackupError> {
     let found = file.connection.query_row(
         "SELECT definition, module, owners_read = 0, tables.items, finished_at
@@ -77,7 +78,7 @@ pub fn latest_by(file: &File<'_>, table: &str, backup: i64) -> Result<Option<Lat
     file.read(found.optional())
 }
 
-/// The last whole run, and the checksum of the file's content at that time.
+/// Returns the number and content checksum of the latest completed run, or `None` if there is none.
 pub fn newest(file: &File<'_>) -> Result<Option<(i64, Sum)>, BackupError> {
     let newest = "SELECT max(backup) FROM backups";
     let newest: Option<i64> = file.read(file.connection.query_row(newest, [], |row| row.get(0)))?;
@@ -85,19 +86,19 @@ pub fn newest(file: &File<'_>) -> Result<Option<(i64, Sum)>, BackupError> {
     newest.transpose()
 }
 
-/// The checksum of the file's content after a run.
+/// Returns the checksum of all items after run number `backup`.
 pub fn sum_by(file: &File<'_>, backup: i64) -> Result<Sum, BackupError> {
     let sum = "SELECT checksum FROM backups WHERE backup = ?1";
     let sum = file.connection.query_row(sum, [backup], |row| row.get(0));
     file.read(sum).map(|sum: Vec<u8>| sum_of(&sum))
 }
 
-/// Reads a stored checksum.
+/// Decodes a stored checksum. Returns 0 if it has the wrong length.
 pub fn sum_of(bytes: &[u8]) -> Sum {
     bytes.try_into().map_or(0, Sum::from_le_bytes)
 }
 
-/// Notes a table's definition and module in the collecting file.
+/// Records a table's definition and module in the staging file.
 pub fn note_table(
     new: &File<'_>,
     found: &Found,
@@ -135,7 +136,7 @@ pub fn note_table(
     }
 }
 
-/// The note with the hash of the file's runs, tables, modules and access keys.
+/// Metadata key for the hash of the backup's manifest: its runs, tables, modules and access keys.
 const FRAME: &str = "frame";
 
 fn frame(connection: &Connection, schema: &str) -> rusqlite::Result<String> {
@@ -153,19 +154,19 @@ fn frame(connection: &Connection, schema: &str) -> rusqlite::Result<String> {
     Ok(Digest::of(rows.join("\n").as_bytes()).to_string())
 }
 
-/// Whether the file's runs, tables, modules and access keys are those that were written. The first
-/// files had no note of this.
+/// Returns true if the runs, tables, modules and access keys match their stored hash. Files from
+/// early releases have no hash and always pass.
 pub fn has_its_frame(file: &File<'_>) -> Result<bool, BackupError> {
     let noted = file.note(FRAME)?;
     Ok(noted.is_none_or(|noted| frame(&file.connection, "main").is_ok_and(|now| now == noted)))
 }
 
-/// The note which says that a module was built into the nodes.
+/// Returns the metadata key that marks a module as built-in.
 pub fn built_in(digest: &str) -> String {
     format!("built in: {digest}")
 }
 
-/// Adds up the checksums that a query returns.
+/// Returns the wrapping sum of the checksums that a query selects.
 fn sum(connection: &Connection, sql: &str) -> rusqlite::Result<Sum> {
     let mut statement = connection.prepare(sql)?;
     let mut rows = statement.query([])?;
@@ -176,7 +177,7 @@ fn sum(connection: &Connection, sql: &str) -> rusqlite::Result<Sum> {
     Ok(sum)
 }
 
-/// Adds the collected items to the file as its newest backup.
+/// Commits the staged items to the backup file as its latest run.
 pub fn join(
     plan: &BackupPlan,
     cluster: &Cluster,
@@ -187,7 +188,7 @@ pub fn join(
 ) -> Result<Report, BackupError> {
     let path = new.path.to_owned();
     let failed = |source| BackupError::File { path: plan.file.clone(), source };
-    // Held for as long as the file is attached, see `File`.
+    // Keep a handle while the file is attached, to protect SQLite's POSIX locks (see `BackupFile`).
     let held = exists.then(|| Held::open(&plan.file)).transpose();
     let _held = held.map_err(failed)?;
     if exists {
@@ -203,7 +204,7 @@ pub fn join(
         other => other,
     })?;
     match exists {
-        // The file has everything of the collecting file by then.
+        // The staged data is committed, so the staging file can be deleted.
         true => {
             new.run("DETACH old")?;
             drop(new);
@@ -222,7 +223,7 @@ fn remove(path: &Path) -> Result<(), BackupError> {
     fs::remove_file(path).map_err(|source| BackupError::File { path: path.to_owned(), source })
 }
 
-/// Syncs the folder, so that a new name survives a crash.
+/// Fsyncs the parent directory so that a rename survives a crash.
 fn sync_folder(path: &Path) -> std::io::Result<()> {
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty());
     held::sync_folder(folder.unwrap_or(Path::new(".")))
@@ -299,7 +300,8 @@ fn join_in(
     })
 }
 
-/// How long earlier states are kept: as the run says, or else as the file does.
+/// Returns the retention period for earlier runs: from the plan if set, otherwise from the backup
+/// file.
 fn kept_for(
     plan: &BackupPlan,
     connection: &Connection,
@@ -315,11 +317,11 @@ fn kept_for(
     Ok(kept.optional()?.and_then(|text| text.parse().ok()))
 }
 
-/// The items that are replaced or gone.
+/// Selects the ids of the items that this run replaces or deletes.
 const TOUCHED: &str = "SELECT id FROM main.gone UNION SELECT id FROM main.replaced";
 
-/// Changes the items of the file to those that the run found, and returns the checksum of all. With
-/// `until`, the number of the run, their earlier states are kept.
+/// Merges the staged items into the backup and returns the new total checksum. If `until_run` is
+/// set to this run's number, superseded item versions are archived.
 fn merge(
     connection: &Connection,
     is_full: bool,
@@ -327,8 +329,8 @@ fn merge(
     collected: Sum,
 ) -> rusqlite::Result<Sum> {
     if is_full {
-        // These items are missing among the places, so that no run would find them; the run has
-        // written them anew.
+        // Delete orphaned items that are missing from the `places` index, where no run would find
+        // them. The full run has staged them again.
         connection
             .execute_batch("DELETE FROM old.items WHERE id NOT IN (SELECT id FROM old.places)")?;
     }
@@ -346,7 +348,7 @@ fn merge(
     if !is_full {
         return Ok(total);
     }
-    // The state after this run counts, whatever was damaged before.
+    // A full run recomputes the total checksum, so that earlier corruption does not carry over.
     connection.execute_batch(
         "DELETE FROM old.stored WHERE id NOT IN (SELECT id FROM old.items)
              AND id NOT IN (SELECT id FROM old.earlier_items);
@@ -356,7 +358,7 @@ fn merge(
     sum(connection, all)
 }
 
-/// Brings everything that was collected into the file.
+/// Applies all staged deletions, items and metadata to the backup file.
 fn take_over(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch(&format!(
         "DELETE FROM old.stored WHERE id IN (SELECT id FROM main.gone);
@@ -383,7 +385,8 @@ fn take_over(connection: &Connection) -> rusqlite::Result<()> {
     ))
 }
 
-/// Makes a collecting file the file itself: removes what only runs need.
+/// Turns the first run's staging file into a backup file: drops the staging state and builds the
+/// index.
 fn end_collecting(connection: &Connection) -> rusqlite::Result<()> {
     connection.execute_batch(&format!(
         "DROP TABLE gone; DROP TABLE replaced; DROP TABLE progress; DELETE FROM notes WHERE name IN
@@ -392,7 +395,8 @@ fn end_collecting(connection: &Connection) -> rusqlite::Result<()> {
     ))
 }
 
-/// Notes how many items each table of this run has, and returns how many the file has.
+/// Records the item count of each table in this run and returns the total number of items in the
+/// file.
 fn count_items(connection: &Connection, file: &str, backup: i64) -> rusqlite::Result<i64> {
     connection.execute(
         &format!(
@@ -406,7 +410,7 @@ fn count_items(connection: &Connection, file: &str, backup: i64) -> rusqlite::Re
     connection.query_row(&items, [], |row| row.get(0))
 }
 
-/// Keeps the items that are replaced or gone, under ids of their own.
+/// Copies replaced and deleted items to `earlier_items`, under new ids.
 fn keep_earlier(connection: &Connection, backup: i64) -> rusqlite::Result<()> {
     let columns = COLUMNS.strip_suffix(", id").unwrap_or(COLUMNS);
     connection.execute_batch(&format!(
@@ -422,7 +426,8 @@ fn keep_earlier(connection: &Connection, backup: i64) -> rusqlite::Result<()> {
     ))
 }
 
-/// Deletes damaged earlier items, since no node has them any more.
+/// Deletes archived item versions with a bad checksum. They cannot be repaired, because no node has
+/// them any more.
 fn forget_damaged(connection: &Connection) -> rusqlite::Result<()> {
     let mut damaged = Vec::new();
     let select = format!(
@@ -444,7 +449,7 @@ fn forget_damaged(connection: &Connection) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Removes a table from the file, and returns the remaining checksum.
+/// Removes a table from the backup and returns the updated total checksum.
 fn forget(connection: &Connection, file: &str, table: &str, total: Sum) -> rusqlite::Result<Sum> {
     let name = table.replace('\'', "''");
     let ids = format!("SELECT id FROM {file}.items WHERE table_name = '{name}'");
@@ -462,8 +467,8 @@ fn forget(connection: &Connection, file: &str, table: &str, total: Sum) -> rusql
     Ok(total)
 }
 
-/// Marks the tables that this run did not find; this is for runs over all tables. A table that is
-/// half restored was not read, but it exists.
+/// Marks the tables that no longer exist in the cluster as dropped and returns their names. Only
+/// valid for runs over all tables. A partly restored table is skipped by the run but is not marked.
 fn mark_missing(
     connection: &Connection,
     file: &str,
@@ -489,8 +494,9 @@ fn mark_missing(
     Ok(missing.into_iter().map(|(name, ..)| name).collect())
 }
 
-/// The time from which on earlier states are kept. The previous run's clock has to agree: a clock
-/// that is wrong once, as all may be after a power cut, must not delete earlier states.
+/// Returns the time before which runs are pruned. Uses the earlier of now and the previous run's
+/// finish time, so that one wrong clock reading, as after a power failure, cannot delete retained
+/// runs.
 fn kept_from(
     connection: &Connection,
     file: &str,
@@ -512,8 +518,8 @@ fn kept_from(
     Ok(now_us.min(before_us.unwrap_or(now_us)).saturating_sub(keep_us))
 }
 
-/// Deletes runs that ended before this time, and the items that only they had. The newest run
-/// stays, and so does the last one that read each table.
+/// Deletes runs that finished before `cutoff_us`, and item versions that only those runs reference.
+/// Always keeps the latest run, and the latest run of each table.
 fn trim(connection: &Connection, file: &str, from_us: u64) -> rusqlite::Result<()> {
     let mut statement = connection.prepare(&format!(
         "SELECT backup, finished_at FROM {file}.backups WHERE backup NOT IN

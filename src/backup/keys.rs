@@ -1,7 +1,7 @@
-//! Writes a cluster's access keys to a backup, and restores them from there.
+//! Backs up and restores a cluster's access keys.
 //!
-//! Promises: the file has the hashes of their secrets and no secret; a key that the cluster already
-//! has stays as it is.
+//! Guarantees: the file contains only the hashes of secrets. A restore does not change keys that
+//! the cluster already has.
 
 use serde_json::Value;
 
@@ -12,7 +12,7 @@ use crate::item::time_us;
 use crate::restore::Report;
 use crate::source::Source;
 
-/// Writes these access keys to the collecting file.
+/// Writes the access keys to the staging file.
 pub fn note(new: &File<'_>, keys: &[Value]) -> Result<(), BackupError> {
     for key in keys {
         let id = key["id"].as_str().unwrap_or_default();
@@ -25,7 +25,8 @@ pub fn note(new: &File<'_>, keys: &[Value]) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Restores the access keys. If the client may not do that, the tables are restored all the same.
+/// Restores the access keys. A rejection, such as a missing permission, is recorded in the report
+/// and does not fail the restore.
 pub fn bring(
     file: &File<'_>,
     source: &Source,
@@ -38,7 +39,7 @@ pub fn bring(
     };
     for key in file.read(keys())? {
         let key: Value = serde_json::from_str(&key).unwrap_or_default();
-        // An expired key is of no use.
+        // Skip expired keys.
         let ends_us = key["expires"].as_str().and_then(time_us);
         if ends_us.is_some_and(|ends_us| ends_us <= clock.now_us()) {
             continue;

@@ -1,21 +1,21 @@
-//! Backups: stores the items of a cluster in one SQLite file that any program can open, and
-//! restores them from there.
+//! Backup and restore. A backup is a single SQLite file that any SQLite client can open. This crate
+//! is a client of the cluster's HTTP API.
 //!
-//! - [`mod@file`]: the file and its tables;
-//! - [`item`]: one item, as people see it and as a restore needs it;
-//! - [`view`]: folds and renders items here as a node does;
-//! - [`source`]: the requests to a cluster;
-//! - [`run`]: a run, whose threads find what changed (`reading.rs`), and which adds it to the file
-//!   at its end (`join.rs`);
-//! - [`verify`]: checks whether a file is whole and can be read;
-//! - [`restore`]: makes tables from a file (`making.rs`, `filling.rs`), and [`live`]: writes items
-//!   of a file into a live table;
-//! - [`copy`]: fills a strict table from another one that is in use, without any file.
+//! - [`mod@file`]: the backup file and its SQL schema;
+//! - [`item`]: a backed-up item, in readable and in restorable form;
+//! - [`resolver`]: merges and renders items locally, as a node would;
+//! - [`cluster_client`]: requests to the cluster;
+//! - [`run`]: an incremental backup run, whose worker threads find changed items and add them to
+//!   the file at the end;
+//! - [`verify`]: checks that a backup file is complete and readable;
+//! - [`restore`]: recreates tables from a backup;
+//! - [`live_restore`]: restores individual items into a live table;
+//! - [`copy`]: copies a live table into a new strict table, without a file.
 //!
-//! Promises: a file is a whole backup at any time, however a run ends; damaged items are named and
-//! never restored silently; no part of this needs more memory than some thousand items take.
+//! Guarantees: the file always holds a complete backup, even if a run is interrupted. Corrupt items
+//! are reported and never restored silently. Memory use is bounded by a few thousand items.
 
-// The crates that this one builds on.
+// Short aliases for workspace crates.
 use kinfold_base::{clock, held, logging};
 use kinfold_protocol as protocol;
 use kinfold_reconcile as reconcile;
@@ -50,12 +50,12 @@ mod sums;
 pub mod verify;
 pub mod view;
 
-/// Why a backup or a restore failed.
+/// An error from a backup, restore or table copy.
 #[derive(Debug, thiserror::Error)]
 pub enum BackupError {
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// The cluster refuses the request.
+    /// The cluster rejected a request.
     #[error("{what}: {problem}")]
     Refused { what: String, problem: Box<Problem> },
     #[error(
@@ -91,7 +91,7 @@ pub enum BackupError {
     OtherCluster { path: PathBuf, theirs: String, ours: String },
     #[error("{} holds no backup that is whole", .0.display())]
     Empty(PathBuf),
-    /// Items that a table with one value for each cannot take.
+    /// Some items cannot be copied into a strict table, which stores only one value per item.
     #[error(
         "{} of {table} cannot go over, for the reasons that the answer gives; settle them in {table}, \
          then the same command goes on",
@@ -102,23 +102,23 @@ pub enum BackupError {
     )]
     Conflicts {
         table: String,
-        /// Their names, with the reasons.
+        /// The name of each listed item and the reason why it cannot be copied.
         conflicts: Vec<(String, String)>,
-        /// How many there are besides.
+        /// Number of further conflicting items that are not listed.
         more: u64,
     },
-    /// Nodes have not stored that a table takes no more writes.
+    /// Some nodes are down and have not recorded that the source table is read-only.
     #[error(
         "{nodes} is away, and would take writes to {table} when it is back: start it, or remove it from \
          the cluster, then try again"
     )]
     Away { table: String, nodes: String },
-    /// Nodes that were away lack writes that others keep for them.
+    /// Nodes that were down have not yet received all hinted writes.
     #[error(
         "nodes that were away have not got all that was written meanwhile: try again in a minute"
     )]
     Behind,
-    /// A copy is there, but could not take the old table's place.
+    /// The table was copied, but the switchover to the new table failed.
     #[error(
         "{source}; {}",
         match is_open {
@@ -138,10 +138,10 @@ pub enum BackupError {
     Copy(#[from] CopyError),
     #[error("the module {digest} does not start: {source}")]
     Module { digest: String, source: TrialError },
-    /// The file is damaged in a way that prevents the operation.
+    /// Corruption in the backup file prevents the operation.
     #[error("{0}")]
     Damaged(String),
-    /// The operation is not possible in this way.
+    /// The operation is not possible with these arguments or in the cluster's current state.
     #[error("{0}")]
     Unfit(String),
 }
@@ -150,7 +150,7 @@ impl BackupError {
     fn sqlite(path: &Path, source: rusqlite::Error) -> Self {
         let extended = source.sqlite_error().map(|error| error.extended_code);
         match source.sqlite_error_code() {
-            // Another run ended while this one had the file open, and renamed or deleted it.
+            // A concurrent run finished and renamed or deleted the file while this run had it open.
             _ if extended == Some(rusqlite::ffi::SQLITE_READONLY_DBMOVED) => {
                 BackupError::Busy(path.to_owned())
             }
@@ -160,7 +160,7 @@ impl BackupError {
         }
     }
 
-    /// What went wrong, where an error also says what became of it.
+    /// Returns the underlying error of a failed switchover, or `self` for any other error.
     pub fn cause(&self) -> &BackupError {
         match self {
             BackupError::NotSwitched { source, .. } => source.cause(),
@@ -168,7 +168,7 @@ impl BackupError {
         }
     }
 
-    /// Whether the same operation may succeed later.
+    /// Returns whether the error is temporary, so that a retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         match self {
             BackupError::Client(error) => error.is_unavailable(),
@@ -184,7 +184,7 @@ impl BackupError {
     }
 }
 
-/// How many partitions an error names before it only counts them.
+/// Maximum number of partitions listed in an error message. The rest are only counted.
 const LISTED: usize = 16;
 
 fn listed(partitions: &[u32]) -> String {
@@ -195,15 +195,15 @@ fn listed(partitions: &[u32]) -> String {
     }
 }
 
-/// The progress of an operation, for people who wait.
+/// The progress of a backup, restore or copy, for display.
 #[derive(Clone, Debug, Default)]
 pub struct Progress {
-    /// The present step.
+    /// Description of the current stage.
     pub what: String,
-    /// How many items were processed, and how many bytes arrived.
+    /// Number of items processed so far.
     pub items: u64,
     pub bytes: u64,
 }
 
-/// Called with the progress several times a second.
+/// A callback that receives progress updates several times per second.
 pub type Watcher<'a> = &'a mut dyn FnMut(&Progress);

@@ -1,12 +1,12 @@
-//! Writes items of a backup into a live table, by ordinary client writes.
+//! Restores the items of one partition key into a live table, using ordinary client writes.
 //!
-//! A partition key's items in the backup are compared with its present ones, and written where they
-//! differ. Each write carries the token of the present item, so it replaces that, and values that
-//! other clients write at the same time stay beside it. Items that came since the backup stay. The
-//! state of a data type is never written back itself, since that would bring along what it had
-//! seen; operations lead back to the old view instead.
+//! Each backed-up item is compared with the current item and written if it differs. The write
+//! carries the current causal context, so it replaces the current value while concurrent writes
+//! survive as siblings. Items created since the backup are kept. CRDT state is never written back
+//! directly, because it includes old causal metadata. Instead, the restore applies operations that
+//! reproduce the backed-up value.
 //!
-//! Promises: nothing is deleted; a dry run writes nothing; unchanged items are not written.
+//! Guarantees: nothing is deleted, unchanged items are not written, and a dry run writes nothing.
 
 use std::path::PathBuf;
 
@@ -23,46 +23,46 @@ use crate::verify::{Found, of_key};
 use crate::view::{Ready, View};
 use crate::{BackupError, Watcher};
 
-/// What the operator asks for.
+/// Options for restoring individual items into a live table.
 #[derive(Clone, Debug, Default)]
 pub struct LiveRestorePlan {
     pub file: PathBuf,
     pub table: String,
     pub partition_key: Vec<u8>,
-    /// Only the item with this sort key.
+    /// If set, only the item with this sort key is restored.
     pub sort_key: Option<Vec<u8>>,
     pub into: String,
-    /// The time of the backup: the newest one that was finished by then counts.
+    /// Restore from the latest backup run that finished by this time.
     pub at_us: Option<u64>,
     pub never_expires: bool,
     pub skip_damaged: bool,
-    /// Whether nothing is written.
+    /// Whether to only report the changes, without writing them.
     pub dry_run: bool,
 }
 
-/// What was done, or would be done, to an item.
+/// The action taken for one item, or the action that a dry run would take.
 #[derive(Clone, Debug)]
 pub struct Done {
     pub name: String,
     pub deed: Deed,
 }
 
-/// What was done to an item.
+/// Outcome of restoring one item into a live table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Deed {
     /// The item is unchanged since the backup.
     Same,
-    /// This many values were written.
+    /// The given number of sibling values were written.
     Written(usize),
-    /// This operation was applied.
+    /// These CRDT operations, formatted as JSON, were applied.
     Operated(String),
     /// The item has expired since the backup.
     Expired,
-    /// The item is damaged in the file.
+    /// The item is corrupt in the backup file, for the given reason.
     Damaged(String),
 }
 
-/// Writes the items.
+/// Restores the items that the plan selects and returns the outcome for each.
 pub fn write(
     plan: &LiveRestorePlan,
     sources: &[Source],
@@ -101,7 +101,8 @@ pub fn write(
     Ok(done)
 }
 
-/// The items that the operator asks for, and the damaged ones of their partition key.
+/// Returns the backed-up items that the plan selects, and the corrupt items with the same partition
+/// key.
 fn wanted(plan: &LiveRestorePlan, file: &File<'_>) -> Result<(Vec<Item>, Vec<Done>), BackupError> {
     let (backup, _) = backup_at(file, plan.at_us)?;
     let mut items = Vec::new();
@@ -146,7 +147,7 @@ fn present(plan: &LiveRestorePlan, source: &Source, item: &Item) -> Result<There
     Ok(source.wait(table.get(key(item)).into_future())?)
 }
 
-/// Writes an item's values in place of the present ones.
+/// Overwrites the current item with the backed-up values, unless they are equal or expired.
 fn put(
     plan: &LiveRestorePlan,
     source: &Source,
@@ -154,7 +155,7 @@ fn put(
     item: &Item,
 ) -> Result<Deed, BackupError> {
     let set = item.set().unwrap_or_default();
-    // The values are those that people see: if a module folds the siblings, its result is written.
+    // Write the value that clients saw: the merged value if there is one, otherwise every sibling.
     let values: Vec<_> = match &item.value {
         Some(value) => {
             let content_type = item.content_type.clone().unwrap_or_default();
@@ -202,7 +203,7 @@ fn put(
     Ok(Deed::Written(values.len()))
 }
 
-/// Applies operations that lead a data type back to its earlier view.
+/// Applies the operations that return a CRDT item to its backed-up value.
 fn operate(
     plan: &LiveRestorePlan,
     source: &Source,
@@ -247,21 +248,20 @@ fn operate(
     Ok(Deed::Operated(texts.join(" ")))
 }
 
-/// When a written item ends. A write without this gets the end that its table gives, or the one
-/// that the item has.
+/// Expiry time of a restored item, or `None` for never. Always sent explicitly, because a write
+/// without it would inherit the table's or the current item's expiry.
 struct End<'a>(Option<&'a str>);
 
-/// Decides when restored items end.
+/// Determines the expiry time of restored items.
 #[derive(Clone, Copy)]
 struct Ends {
     clock: ClusterClock,
-    /// Whether items are restored without their ends.
+    /// Whether to remove the expiry time from restored items.
     never: bool,
 }
 
 impl Ends {
-    /// The item's end in the backup, or "never" if the operator asks for that; none if the end has
-    /// passed.
+    /// Returns the expiry to write for a backed-up item, or `None` if the item has already expired.
     fn of(self, expires: Option<&str>) -> Option<End<'_>> {
         let expires = expires.filter(|_| !self.never);
         let ends_us = expires.and_then(time_us);
@@ -271,12 +271,12 @@ impl Ends {
 }
 
 impl End<'_> {
-    /// The end in the format of a write.
+    /// Returns the value for the `expires` parameter of a write.
     fn text(&self) -> &str {
         self.0.unwrap_or("never")
     }
 
-    /// Whether the present item ends at this time.
+    /// Returns true if the current item has the same expiry time.
     fn is_that_of(&self, there: &There) -> bool {
         let of = |text: Option<&str>| text.and_then(time_us);
         of(self.0) == of(there.expires.as_deref())

@@ -1,4 +1,5 @@
-//! Makes a table of a backup anew in a cluster, closed to clients until its items are there.
+//! Recreates a backed-up table in a cluster. The table stays closed to clients until its items are
+//! loaded.
 
 use serde_json::{Map, Value, json};
 
@@ -10,21 +11,21 @@ use crate::source::{Cluster, Found as There, Part, Source, definition};
 use crate::verify;
 use crate::view::Module;
 
-/// What an empty table has as `restoring` while it is replaced. No run has this name, so no run
-/// fills the table.
+/// Value of the `restoring` setting while an empty table is about to be dropped and recreated. It
+/// matches no run id, so no restore writes to the table.
 pub const CLOSED: &str = "closed, to be made anew";
 
-/// A majority of the replicas that this cluster can have.
+/// Returns the majority quorum for replication factor `n`, capped by the cluster size.
 pub fn majority(n: u32, cluster: &Cluster) -> u32 {
     n.min(cluster.members) / 2 + 1
 }
 
-/// How to read a part of a table to learn which items it has.
+/// Builds a majority-quorum scan of a segment that returns keys and state hashes only.
 pub fn states<'a>(cluster: &Cluster, table: &'a str, n: u32, segment: (u32, u32)) -> Part<'a> {
     Part { table, segment, r: majority(n, cluster), states: true, buckets: None }
 }
 
-/// Whether an existing table has no items.
+/// Returns true if the table has no items.
 pub fn is_empty(source: &Source, cluster: &Cluster, there: &There) -> Result<bool, BackupError> {
     let part = states(cluster, &there.name, there.definition.n, (1, 1));
     let mut cursor = None;
@@ -37,8 +38,8 @@ pub fn is_empty(source: &Source, cluster: &Cluster, there: &There) -> Result<boo
     }
 }
 
-/// Deletes an empty table, whose deletions would stand beside what is restored. The table is closed
-/// before it is checked for the last time, so that no client's write is deleted with it.
+/// Drops an empty table, whose tombstones would otherwise conflict with the restored items. The
+/// table is closed before the final emptiness check, so that no client write is lost.
 pub fn end_empty(source: &Source, cluster: &Cluster, there: &There) -> Result<(), BackupError> {
     source.change_table(&there.name, &json!({"restoring": CLOSED}))?;
     if !is_empty(source, cluster, there)? {
@@ -51,18 +52,18 @@ pub fn end_empty(source: &Source, cluster: &Cluster, there: &There) -> Result<()
     source.delete_table(&there.name)
 }
 
-/// A table that is to be made.
+/// Describes a table to create for a restore.
 pub struct Wanted<'a> {
     pub name: &'a str,
-    /// The table as the backup has it.
+    /// The table's metadata from the backup.
     pub latest: &'a Latest,
-    /// The restore that fills the table.
+    /// Id of the restore run that will load the table.
     pub run: &'a str,
-    /// Whether other tables of the backup are not restored.
+    /// Whether this is the only table being restored.
     pub is_alone: bool,
 }
 
-/// Makes the table, closed to clients, and uploads its module.
+/// Creates the table, closed to clients, and uploads its module if necessary.
 pub fn make(
     file: &File<'_>,
     source: &Source,
@@ -73,7 +74,8 @@ pub fn make(
     if let Some((_, n)) = fewer_copies(&json, cluster)? {
         json.insert("n".to_owned(), json!(n));
         for quorum in ["r", "w"] {
-            // A number may be too large for this cluster, while words like `majority` fit any.
+            // A numeric quorum may exceed the cluster size. A symbolic one such as `majority`
+            // always fits.
             if json.get(quorum).is_some_and(Value::is_number) {
                 json.remove(quorum);
             }
@@ -83,12 +85,13 @@ pub fn make(
     let module = module.map(|digest| verify::module(file, digest)).transpose()?;
     let reconciler = json.get("reconciler").and_then(Value::as_str);
     match module.flatten().zip(reconciler.map(str::to_owned)) {
-        // The reconciler had been deleted when the backup was made.
+        // The table had no reconciler, or it had been deleted before the backup.
         None => {
             json.remove("reconciler");
             json.remove("reconciler_digest");
         }
-        // Every node has this built-in, and it folds in the same way.
+        // Every node has this built-in reconciler, with the same merge behaviour, so there is no
+        // need to pin it.
         Some((module, name)) if module.built_in && is_built_in(&name) => {
             json.remove("reconciler_digest");
         }
@@ -107,15 +110,15 @@ pub fn make(
         }
     }
     if wanted.is_alone {
-        // It is wanted, whatever has taken its place since.
+        // The table was requested by name, so make it writable even if a copy had replaced it.
         json.remove("moved_to");
     }
     json.insert("restoring".to_owned(), json!(wanted.run));
     source.set_table(wanted.name, &json)
 }
 
-/// How many replicas a table had, and how many it gets if the cluster is too small to read or write
-/// it otherwise; none if the cluster is large enough.
+/// Returns the original and the reduced replication factor if the cluster is too small for the
+/// table's quorums, otherwise `None`.
 pub fn fewer_copies(
     json: &Map<String, Value>,
     cluster: &Cluster,
@@ -124,7 +127,7 @@ pub fn fewer_copies(
     let n = definition.n;
     let needed = [definition.r, definition.w].map(|quorum| quorum.resolve(n).unwrap_or(n));
     let is_enough = needed.iter().all(|needed| *needed <= cluster.members);
-    // Strict tables have as many copies as there can be, and get more when nodes join.
+    // Strict tables use as many replicas as there are nodes, and add more when nodes join.
     let is_enough = is_enough || definition.is_strict();
     Ok((!is_enough).then_some((n, cluster.members)))
 }

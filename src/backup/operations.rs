@@ -1,24 +1,24 @@
-//! Finds the operations that lead an item of a data type back to an earlier view.
+//! Computes the operations that return a CRDT item to its backed-up value.
 //!
-//! Only the module knows which operations it takes, so this tries them on the module, apart from
-//! the cluster: a kind of operations is used if it leads from nothing to the view in the backup.
+//! Only the module knows which operations it accepts, so each strategy is tried on the module
+//! locally. A strategy is chosen if its operations turn an empty item into the backed-up value.
 //!
-//! Promises: nothing that came since is removed; a data type that takes operations like the
-//! built-in ones is understood, whatever its name.
+//! Guarantees: nothing added since the backup is removed. Any data type that accepts the same
+//! operations as a built-in one is supported, regardless of its name.
 
 use serde_json::{Map, Value, json};
 
-/// A kind of operations that can add what is missing.
+/// Generates restore operations for one family of CRDTs: cart, map, counter or set.
 pub struct Way {
-    /// The operations that add what the first view has and the second one lacks; none where this is
-    /// no view of such a data type.
+    /// Given the target and current values, returns the operations that add what is missing.
+    /// Returns `None` if the target has the wrong JSON type.
     back: fn(&Value, &Value) -> Option<Vec<Value>>,
-    /// An operation that changes nothing in this view.
+    /// Returns an operation that leaves the given value unchanged.
     idle: fn(&Value) -> Value,
 }
 
 static WAYS: [Way; 4] = [
-    // Quantities, as in a cart.
+    // Shopping cart with quantities (`or-cart`).
     Way {
         back: |then, now| {
             let set = |(name, quantity)| json!({"set": name, "quantity": quantity});
@@ -26,7 +26,7 @@ static WAYS: [Way; 4] = [
         },
         idle: |now| json!({"remove": unused_name(now)}),
     },
-    // Fields.
+    // Map (`lww-map`).
     Way {
         back: |then, now| {
             let fields = lacking(then, now)?;
@@ -36,7 +36,7 @@ static WAYS: [Way; 4] = [
         },
         idle: |now| json!({"unset": [unused_name(now)]}),
     },
-    // A number.
+    // Counter (`pn-counter`).
     Way {
         back: |then, now| {
             let missing = then.as_i64()?.checked_sub(now.as_i64().unwrap_or_default())?;
@@ -45,7 +45,7 @@ static WAYS: [Way; 4] = [
         },
         idle: |_| json!({"add": 0}),
     },
-    // Elements.
+    // Set (`or-set`).
     Way {
         back: |then, now| {
             let has = now.as_array().map_or(&[][..], Vec::as_slice);
@@ -58,21 +58,22 @@ static WAYS: [Way; 4] = [
     },
 ];
 
-/// The entries of an object that another object lacks, or has with another value.
+/// Returns the entries of `target` that are missing or different in `current`, or `None` if
+/// `target` is not an object.
 fn lacking(then: &Value, now: &Value) -> Option<Map<String, Value>> {
     let had = then.as_object()?.iter();
     let lacks = had.filter(|(name, value)| now.get(name) != Some(value));
     Some(lacks.map(|(name, value)| (name.clone(), value.clone())).collect())
 }
 
-/// A name that an object does not have.
+/// Returns a key that is not in the JSON object.
 fn unused_name(now: &Value) -> String {
     let mut names = (0_u64..).map(|number| number.to_string());
     let unused = names.find(|name| now.get(name).is_none());
     unused.unwrap_or_default()
 }
 
-/// An element that an array does not have.
+/// Returns an element that is not in the JSON array.
 fn unused_element(now: &Value) -> Value {
     let has = now.as_array().map_or(&[][..], Vec::as_slice);
     let mut elements = (0_u64..).map(Value::from);
@@ -81,8 +82,8 @@ fn unused_element(now: &Value) -> Value {
 }
 
 impl Way {
-    /// The kind of operations that a module understands. `made` returns the module's result for
-    /// operations on an item that does not exist, if it takes them.
+    /// Returns the first strategy that reproduces `target`, if any. `apply` runs operations on an
+    /// empty item and returns the resulting value, or `None` if the module rejects them.
     pub fn to(then: &Value, made: impl Fn(&[Value]) -> Option<Value>) -> Option<&'static Way> {
         WAYS.iter().find(|way| {
             let operations = way.from(then, &Value::Null, true);
@@ -90,9 +91,9 @@ impl Way {
         })
     }
 
-    /// The operations that lead from the present view back to an earlier one. If nothing is missing
-    /// the list is empty, or has one operation that changes nothing if the item must be written all
-    /// the same.
+    /// Returns the operations that take `current` back to `target`, or `None` if the strategy does
+    /// not fit. If nothing is missing, the list is empty, or holds one no-op if `force_write` is
+    /// set.
     pub fn from(&self, then: &Value, now: &Value, is_written: bool) -> Option<Vec<Value>> {
         let mut operations = (self.back)(then, now)?;
         if operations.is_empty() && is_written {
@@ -110,7 +111,8 @@ mod tests {
     use crate::reconcile::registry::built_ins;
     use crate::view::{Module, Ready, View};
 
-    /// The result of a built-in for operations on nothing.
+    /// Returns a function that applies operations to an empty item of the built-in data type
+    /// `name`.
     fn made(name: &str) -> impl Fn(&[Value]) -> Option<Value> {
         let (_, bytes) =
             built_ins().iter().find(|(built_in, _)| *built_in == name).expect("a built-in");

@@ -1,31 +1,30 @@
-//! Short pauses in work that keeps a processor busy.
+//! Yields the CPU periodically during CPU-bound work.
 //!
-//! Promises: a thread that works through many items and calls [`Pauses::take`] after each gives up
-//! its processor every fifth of a millisecond. While a program occupies a processor, even one with
-//! idle priority, Linux does not move threads there that wait for other processors. On a machine
-//! that also runs nodes, clients would wait because of that.
+//! A thread that calls [`CpuYielder::yield_if_due`] after each item sleeps briefly every 0.2 ms.
+//! Linux does not migrate runnable threads to a busy CPU, even if that CPU runs at idle priority.
+//! Without the sleeps, a backup would increase request latency on a machine that also runs nodes.
 
 use std::time::Duration;
 
 use crate::clock::Stopwatch;
 
-/// How long a thread works without a pause.
+/// Maximum time that a thread runs between sleeps.
 const STRETCH_NS: u64 = 200_000;
-/// The shortest pause; the system adds some fifty microseconds.
+/// The shortest possible sleep. Timer slack adds about 50 microseconds.
 const PAUSE: Duration = Duration::from_micros(1);
 
-/// A thread's work on many items.
+/// Makes a CPU-bound loop sleep briefly after each time slice.
 pub struct Pauses {
     since: Stopwatch,
 }
 
 impl Pauses {
-    /// Begins the work.
+    /// Starts the first time slice.
     pub fn begin() -> Self {
         Pauses { since: Stopwatch::start() }
     }
 
-    /// Called after each item: pauses if it is time to.
+    /// Sleeps briefly if the time slice is used up. Call it after each item.
     pub fn take(&mut self) {
         if self.since.elapsed_ns() >= STRETCH_NS {
             std::thread::sleep(PAUSE);

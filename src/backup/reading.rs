@@ -1,10 +1,9 @@
-//! The threads of a run: each reads one part of a table after the other, page by page, and finds
-//! out what the file lacks.
+//! Worker threads of a backup run. Each scans table segments page by page and diffs them against
+//! the backup file.
 //!
-//! Nodes send pages in the order of partitions and keys, and the file has its items in the same
-//! order, so that both can be compared side by side: an item that only the file has is gone, and an
-//! item with another state has changed. Where the file has the checksums of a partition, only the
-//! buckets are read whose checksums differ.
+//! Nodes and the file both order items by partition and key, so the diff is a merge join: an item
+//! that is only in the file was deleted, and an item with a different state hash has changed. If
+//! the file has checksums for a partition, only the buckets whose checksums differ are scanned.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -27,40 +26,41 @@ use crate::protocol::siblings::{SiblingSet, StateHash};
 use crate::source::{Cluster, Found, Part, Source};
 use crate::view::{Module, View};
 
-/// A table to be read.
+/// A table to back up, and how to scan it.
 pub struct Table {
     pub found: Found,
     pub module: Option<Module>,
     pub view: View,
     pub r: u32,
-    /// The table's id in the cluster, if it is needed: buckets depend on it.
+    /// The table's id in the cluster, if known. Needed to map keys to hash buckets.
     pub id: Option<TableId>,
-    /// What changed since the last run, and up to where, if the table keeps its changes.
+    /// The buckets changed since the last run and the new cursor, if the table has a usable change
+    /// feed.
     pub since: Option<(Since, String)>,
-    /// Whether all items are read: because the file knows too little of the table, the module is
-    /// another one, or the operator asks for it.
+    /// Whether to scan all items, because there is no incremental base, the module changed or a
+    /// full backup was requested.
     pub whole: bool,
-    /// Whether the file's own items are read, too, and written anew where they are damaged.
+    /// Whether to verify the checksums of items already in the file and rewrite corrupt ones.
     pub checked: bool,
 }
 
-/// The number of buckets, and those in which something changed.
+/// The total number of hash buckets, and the buckets that contain changes.
 pub type Changed = (u32, Arc<BTreeSet<u32>>);
 
-/// One part of a table.
+/// A table segment for a worker thread to scan.
 pub struct Job<'t> {
     pub table: &'t Table,
-    /// Which part this is, and of how many: the second of eight parts is `(2, 8)`.
+    /// One-based segment number and segment count: `(2, 8)` is the second of eight.
     pub segment: (u32, u32),
-    /// The buckets to read; none for all.
+    /// The hash buckets to scan, or `None` for all.
     pub buckets: Option<Changed>,
-    /// Where reading continues: the node's cursor, and the last item that was read.
+    /// Pagination cursor at which an interrupted scan resumes.
     pub cursor: Option<String>,
     pub after: Option<(u32, ItemKey)>,
 }
 
 impl Job<'_> {
-    /// Tells whether a key of the file is in the buckets to read.
+    /// Returns a predicate that tests whether a key is in one of the buckets to scan.
     fn filter(&self) -> impl Fn(&ItemKey) -> bool {
         let (id, buckets) = (self.table.id, &self.buckets);
         let buckets =
@@ -75,57 +75,57 @@ impl Job<'_> {
     }
 }
 
-/// An item that is new or has changed.
+/// An item that was created or changed since the last backup run.
 pub struct Fresh {
     pub place: u32,
     pub key: ItemKey,
     pub state: StateHash,
     pub item: Item,
     pub checksum: Sum,
-    /// The item's id in the file, if it is there.
+    /// The item's row id in the backup file, or `None` for a new item.
     pub id: Option<i64>,
 }
 
-/// The result of one page.
+/// Differences between one scanned page and the backup file.
 pub struct Batch {
     pub table: String,
     pub segment: u32,
     pub cursor: Option<String>,
     pub after: Option<(u32, ItemKey)>,
     pub found: Vec<Fresh>,
-    /// Items of the file that the cluster no longer has.
+    /// Row id, partition and key of the backed-up items that no longer exist in the cluster.
     pub gone: Vec<(i64, u32, ItemKey)>,
     pub seen: u64,
     pub bytes: u64,
 }
 
-/// An item of the file.
+/// Key, state hash and checksum of an item in the backup file.
 struct Known {
     place: u32,
     key: ItemKey,
     state: StateHash,
     id: i64,
-    /// None if the item is damaged.
+    /// `None` if the stored item is corrupt.
     checksum: Option<Sum>,
 }
 
-/// Reads parts of tables, on a thread of its own.
+/// Scans table segments on one worker thread.
 pub struct Reader<'a> {
     pub source: &'a Source,
     pub cluster: &'a Cluster,
-    /// The existing backup file.
+    /// Path of the existing backup file, or `None` on the first run.
     pub old: Option<&'a Path>,
     pub is_over: &'a AtomicBool,
     pub send: SyncSender<Result<Batch, BackupError>>,
 }
 
 impl Reader<'_> {
-    /// Takes jobs from the list that all threads share.
+    /// Runs jobs from the shared list until none are left or the run is aborted.
     pub fn work(&self, jobs: &[Job<'_>], next: &AtomicUsize) {
         let old = self.old.map(|path| File::open(path, false)).transpose();
         let old = match old {
             Ok(old) => old,
-            // The receiver may be gone.
+            // Ignore send errors: the receiver may have been dropped.
             Err(error) => return drop(self.send.send(Err(error))),
         };
         while let Some(job) = jobs.get(next.fetch_add(1, Ordering::Relaxed)) {
@@ -196,14 +196,14 @@ impl Reader<'_> {
         }
     }
 
-    /// The partition of an item. Pages go through the partitions in order.
+    /// Returns the partition of an item. Scans return partitions in ascending order.
     fn place(&self, table: &str, key: &ItemKey) -> u32 {
         let (_, partition_key, _) = key.parts();
         Position::of(table, &partition_key).partition(self.cluster.partitions).0
     }
 
-    /// The file's items in a part, after the first of these two items and up to the second, which
-    /// is included.
+    /// Returns the job's items in the backup file within the key range `(after, until]`. A missing
+    /// bound means the segment boundary.
     fn known(
         &self,
         old: &File<'_>,
@@ -213,7 +213,7 @@ impl Reader<'_> {
     ) -> Result<Vec<Known>, BackupError> {
         let (at, of) = job.segment;
         let border = |at: u32| i64::from(at) * i64::from(self.cluster.partitions) / i64::from(of);
-        // Every key after this one, and before the next, begins with the key and a zero byte.
+        // Appending a zero byte gives the smallest key that sorts after this one.
         let behind =
             |(place, key): &(u32, ItemKey)| (i64::from(*place), [key.as_bytes(), &[0]].concat());
         let (from, from_key) = after.map_or_else(|| (border(at - 1), Vec::new()), behind);
@@ -236,7 +236,7 @@ impl Reader<'_> {
             let mut known = Vec::new();
             while let Some(row) = rows.next()? {
                 let key = ItemKey::decode(row.get_ref(1)?.as_blob()?);
-                // An item whose key cannot be read counts as unknown.
+                // Skip undecodable keys and keys outside the selected buckets.
                 let Some(key) = key.filter(&is_read) else {
                     continue;
                 };
@@ -245,9 +245,9 @@ impl Reader<'_> {
                     let state = row.get_ref(0)?.as_blob()?.try_into();
                     Ok((state.unwrap_or_default(), sum_of(row.get_ref(1)?.as_blob()?)))
                 });
-                // An item that is missing in the file has no state, and is written anew.
+                // A missing row gets a default state hash, so the item is rewritten.
                 let (state, checksum) = known_state.optional()?.unwrap_or_default();
-                // An item that cannot be read counts as changed.
+                // An unreadable row is treated as changed.
                 let is_whole = !job.table.checked
                     || items
                         .query_row([id], Item::read)
@@ -265,7 +265,8 @@ impl Reader<'_> {
         old.read(read())
     }
 
-    /// The error that names the partitions of a part which cannot be read.
+    /// Probes each partition of the segment and returns an error that lists those without a read
+    /// quorum.
     fn unreadable(&self, part: &Part<'_>) -> BackupError {
         let (at, of) = part.segment;
         let partitions = self.cluster.partitions;
@@ -292,7 +293,8 @@ impl Reader<'_> {
     }
 }
 
-/// Compares the cluster's items with those of the file.
+/// Merge-joins a page of cluster items with the backed-up items and records the differences in
+/// `diff`.
 fn compare(
     table: &Table,
     there: Vec<(u32, ItemKey, StateHash, SiblingSet)>,
@@ -309,7 +311,8 @@ fn compare(
         }
         let before = known.next_if(|known| (known.place, &known.key) == (place, &key));
         let has_state = before.as_ref().is_some_and(|before| before.state == state);
-        // Another module may show the same state differently.
+        // A full scan also resolves unchanged states, because a new module may produce a different
+        // value.
         if has_state && !table.whole {
             continue;
         }

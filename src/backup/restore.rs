@@ -1,12 +1,12 @@
-//! Makes tables from a backup.
+//! Restores tables from a backup.
 //!
-//! A restore never mixes old rows with live ones: newer writes would hide them, and deleted items
-//! would come back. It fills a table that clients cannot use yet, and opens it when all items are
-//! there and counted. The setting `restoring` names the run that fills the table, so that the same
-//! command continues after a break and another one does not.
+//! A restore never mixes backed-up rows with live rows, because newer writes would shadow them and
+//! deleted items would reappear. It loads a table that is closed to clients, and opens it after
+//! verifying the item count. The table's `restoring` setting holds the run id, so that the same
+//! command can resume after an interruption and a different restore cannot.
 //!
-//! Promises: damage is found before anything is written; items that have expired meanwhile are left
-//! out, unless the operator wants them.
+//! Guarantees: corruption is detected before anything is written. Items that have expired since the
+//! backup are skipped unless the operator asks to keep them.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -29,96 +29,99 @@ use crate::source::{Cluster, Found as There, Source, check_clusters};
 use crate::verify::{self, Found, each};
 use crate::{BackupError, Progress, Watcher, history, keys};
 
-/// After how many items of the file the check reports its progress.
+/// Number of items between progress reports while the backup file is verified.
 const TOLD_EVERY: u64 = 500;
-/// How long a restore waits until all endpoints have said which cluster they belong to: as long as
-/// a node takes to restart.
+/// How long a restore waits for all endpoints to report their cluster id. Long enough for a node to
+/// restart.
 pub const PATIENCE: Duration = Duration::from_secs(30);
-/// How many damaged items an error names.
+/// Maximum number of corrupt items listed in an error message.
 const NAMED: usize = 8;
 
-/// What the operator asks for.
+/// Options for a restore.
 #[derive(Clone, Debug, Default)]
 pub struct RestorePlan {
     pub file: PathBuf,
-    /// A table of the file and its new name; none for all tables under their own names.
+    /// The table to restore and its new name. `None` restores all tables under their original
+    /// names.
     pub table: Option<(String, String)>,
     /// Whether only the access keys are restored.
     pub only_keys: bool,
-    /// The time of the backup: the newest one that was finished by then counts, and a table with a history is
-    /// restored as of that very time. None for the newest of all.
+    /// Restore from the latest run that finished by this time, or exactly to this time for tables
+    /// with history. `None` selects the latest run.
     pub at_us: Option<u64>,
-    /// Whether items are restored without their ends.
+    /// Whether to remove the expiry time from restored items.
     pub never_expires: bool,
-    /// Whether damaged items are left out.
+    /// Whether to skip corrupt items instead of failing.
     pub skip_damaged: bool,
-    /// Whether nothing is written.
+    /// Whether to only report the result, without writing anything.
     pub dry_run: bool,
 }
 
-/// A table that was restored.
+/// Result of restoring one table.
 #[derive(Clone, Debug, Default)]
 pub struct Restored {
     pub table: String,
     pub name: String,
     pub items: u64,
-    /// Items that have expired since the backup, and were left out.
+    /// Number of items skipped because they have expired since the backup.
     pub expired: u64,
-    /// When the last run that read the table was finished.
+    /// Finish time of the latest backup run that read the table.
     pub finished_at: String,
-    /// How many replicas of its items there were, and how many there are in this cluster, if that
-    /// is too small for as many.
+    /// The original and the reduced replication factor, if the cluster is too small for the
+    /// original.
     pub fewer_copies: Option<(u32, u32)>,
-    /// Items that the cluster refused, with the reasons: the table was opened without them.
+    /// Items that the cluster rejected, with the reasons. The table was opened without them.
     pub refused: Vec<(String, String)>,
 }
 
-/// A table that was not restored.
+/// A table whose restore failed.
 #[derive(Clone, Debug)]
 pub struct Failed {
     pub name: String,
     pub why: String,
-    /// Whether the same restore may succeed later.
+    /// Whether the failure is transient, so that a retry may succeed.
     pub may_pass: bool,
-    /// Whether the table exists and is closed, and the same command continues with it.
+    /// Whether the table was created and is still closed to clients. Rerunning the command resumes
+    /// its restore.
     pub is_closed: bool,
-    /// Whether no node answered.
+    /// Whether the restore failed because no node responded.
     is_silence: bool,
 }
 
 /// The result of a restore.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// When the backup was finished.
+    /// Finish time of the backup run that was restored.
     pub finished_at: String,
     pub tables: Vec<Restored>,
     /// Tables that could not be restored.
     pub failed: Vec<Failed>,
-    /// Tables that were gone when the backup was made: they are restored only by name.
+    /// Tables that had been dropped at the time of the backup. They are restored only when
+    /// requested by name.
     pub gone: Vec<String>,
-    /// Items that were left out because they are damaged, with the reasons.
+    /// Items skipped because they are corrupt, with the reasons.
     pub damaged: Vec<(String, String)>,
-    /// How many access keys exist again.
+    /// Number of access keys restored.
     pub keys: usize,
-    /// Why the other access keys were not restored.
+    /// The error, if some access keys could not be restored.
     pub keys_refused: Option<String>,
 }
 
-/// A table that is to be restored.
+/// A table to restore and the state of its destination.
 pub struct Target {
-    /// Its name in the file, and its new name.
+    /// The table's name in the backup file.
     pub name: String,
     pub to: String,
     pub latest: Latest,
-    /// The value of the table's setting `restoring`.
+    /// Id of this restore run, stored in the table's `restoring` setting.
     run: String,
-    /// Whether an earlier attempt is continued.
+    /// Whether this resumes an interrupted restore.
     pub resumed: bool,
-    /// The empty table that has this name at present.
+    /// An existing empty table with the target name, which is dropped first.
     replaces: Option<There>,
 }
 
-/// Restores tables through these clients.
+/// Restores the tables and access keys that the plan selects.
 pub fn restore(
     plan: &RestorePlan,
     sources: &[Source],
@@ -144,8 +147,8 @@ pub fn restore(
     let clock = check_clusters(sources, &cluster.id, PATIENCE)?;
     clock.tell();
     let there = source.tables()?;
-    // The identity does not depend on the file's present content: there may be newer backups when
-    // the restore continues.
+    // The run id depends only on the selected backup run, because the file may gain newer runs
+    // before an interrupted restore resumes.
     let scope = if plan.table.is_none() { "all" } else { "one" };
     let moment_us = names.iter().filter_map(|(_, it)| it.moment_us).max();
     let moment = moment_us.map_or(String::new(), |at_us| format!("@{at_us}"));
@@ -154,8 +157,8 @@ pub fn restore(
         plan,
         source,
         cluster: &cluster,
-        // All tables are made before the first is opened. So while one of them is still closed,
-        // tables with items were filled by the same command.
+        // All tables are created before the first is opened. So if one is still closed by this
+        // restore, the non-empty tables were loaded by an earlier attempt.
         goes_on: there.iter().any(|there| is_filled_by(there, &identity)),
         identity,
     };
@@ -176,7 +179,7 @@ pub fn restore(
     Ok(report)
 }
 
-/// Brings back the access keys alone.
+/// Restores only the access keys.
 fn restore_keys(
     plan: &RestorePlan,
     sources: &[Source],
@@ -190,7 +193,7 @@ fn restore_keys(
     Ok(report)
 }
 
-/// What a table's report would say, if the cluster took every item.
+/// Computes a table's report without writing, assuming that the cluster would accept every item.
 fn rehearse(filling: &Filling<'_>, target: &Target) -> Result<Restored, BackupError> {
     let mut restored = target.begin(filling.cluster)?;
     history::each_item(filling.file, &target.name, &target.latest, &mut |key, set| {
@@ -200,8 +203,8 @@ fn rehearse(filling: &Filling<'_>, target: &Target) -> Result<Restored, BackupEr
     Ok(restored)
 }
 
-/// Makes all tables, and then fills and opens one after the other. A table that fails does not keep
-/// the others closed; if only one table is restored, its failure is the error.
+/// Creates all tables, then loads and opens them one at a time. A failed table is reported and does
+/// not block the others. In a single-table restore, the failure is returned as an error.
 fn bring(
     filling: &Filling<'_>,
     targets: Vec<Target>,
@@ -225,8 +228,8 @@ fn bring(
 }
 
 impl Report {
-    /// Does a step for a table, or notes why it failed. If no node answers, the step is not tried
-    /// for the other tables.
+    /// Runs one restore step for a table. On failure, records the reason and returns `None`. Once
+    /// the cluster has been unreachable, later steps are skipped.
     fn tried<T>(
         &mut self,
         filling: &Filling<'_>,
@@ -258,7 +261,7 @@ impl Report {
 }
 
 impl Target {
-    /// Makes the table, closed to clients, unless an earlier attempt has made it.
+    /// Creates the table, closed to clients, unless an earlier attempt already did.
     fn make(&self, filling: &Filling<'_>) -> Result<(), BackupError> {
         if self.resumed {
             return Ok(());
@@ -276,7 +279,7 @@ impl Target {
         making::make(filling.file, source, filling.cluster, &wanted)
     }
 
-    /// The table's report, before any item has been sent.
+    /// Returns the table's initial report, with zero item counts.
     pub fn begin(&self, cluster: &Cluster) -> Result<Restored, BackupError> {
         Ok(Restored {
             table: self.name.clone(),
@@ -289,7 +292,7 @@ impl Target {
 }
 
 impl Restored {
-    /// Counts an item, and returns what of it is sent; none when it has expired.
+    /// Counts an item and returns the record to send, or `None` if the item has expired.
     pub fn take(
         &mut self,
         plan: &RestorePlan,
@@ -309,7 +312,8 @@ impl Restored {
     }
 }
 
-/// Refuses a file whose tables, modules or access keys are not those that were written.
+/// Fails if the backup's tables, modules or access keys do not match their stored hash, unless the
+/// plan skips corruption.
 fn check_frame(file: &File<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
     match plan.skip_damaged || has_its_frame(file)? {
         true => Ok(()),
@@ -321,7 +325,7 @@ fn check_frame(file: &File<'_>, plan: &RestorePlan) -> Result<(), BackupError> {
     }
 }
 
-/// Refuses a file where a module of these tables is damaged.
+/// Fails if the module of any of these tables is corrupt.
 fn check_modules(file: &File<'_>, names: &[(String, Latest)]) -> Result<(), BackupError> {
     for digest in names.iter().filter_map(|(_, latest)| latest.module.as_ref()) {
         verify::module(file, digest)?;
@@ -329,7 +333,7 @@ fn check_modules(file: &File<'_>, names: &[(String, Latest)]) -> Result<(), Back
     Ok(())
 }
 
-/// The newest backup that was finished by a time.
+/// Returns the number and finish time of the latest backup run that finished by `at_us`.
 pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), BackupError> {
     let backups = || -> rusqlite::Result<Vec<(i64, String)>> {
         let sql = "SELECT backup, finished_at FROM backups ORDER BY backup DESC";
@@ -350,17 +354,19 @@ pub fn backup_at(file: &File<'_>, at_us: Option<u64>) -> Result<(i64, String), B
     })
 }
 
-/// Tables of a file, by their names.
+/// Backed-up tables, each with its name.
 type Named = Vec<(String, Latest)>;
 
-/// The requested tables as they were at that time, after the run that counts for them and its end.
+/// Returns the number and finish time of the backup run to restore, and the requested tables as of
+/// the requested time.
 fn names(file: &File<'_>, plan: &RestorePlan) -> Result<(i64, String, Named), BackupError> {
     let is_wanted = |name: &String| plan.table.as_ref().is_none_or(|(table, _)| table == name);
     let mut moments = history::moments(file, plan.at_us)?;
     moments.retain(|name, _| is_wanted(name));
     let (mut all, (backup, finished_at)) = match backup_at(file, plan.at_us) {
         Ok(run) => (verify::tables(file, run.0)?, run),
-        // A history reaches back beyond the first run, but nothing else does.
+        // A table's history can reach back before the first backup run, so a point-in-time restore
+        // may still be possible.
         Err(_) if plan.table.is_some() && !moments.is_empty() => {
             (Vec::new(), backup_at(file, None)?)
         }
@@ -385,7 +391,7 @@ fn names(file: &File<'_>, plan: &RestorePlan) -> Result<(i64, String, Named), Ba
     }
 }
 
-/// The damaged items of these tables.
+/// Verifies the backed-up items of these tables and returns the corrupt ones, with reasons.
 fn damage(
     file: &File<'_>,
     names: &[(String, Latest)],
@@ -433,25 +439,25 @@ fn damaged(damaged: &[(String, String)]) -> BackupError {
     ))
 }
 
-/// Whether a table is being filled from this backup.
+/// Returns true if the table is being loaded by a restore whose run id starts with `run_id_prefix`.
 fn is_filled_by(there: &There, identity: &str) -> bool {
     let run = there.definition.restoring.as_ref();
     run.is_some_and(|run| run.starts_with(identity))
 }
 
-/// What the tables of a restore have in common.
+/// Decides for each table whether to create, resume or skip it.
 struct Restore<'a> {
     plan: &'a RestorePlan,
     source: &'a Source,
     cluster: &'a Cluster,
-    /// The backup that is restored, and whether all tables are.
+    /// Identifies the backup run, the scope (one table or all) and the restore time.
     identity: String,
-    /// Whether an earlier attempt is unfinished.
+    /// Whether an earlier attempt of the same restore is unfinished.
     goes_on: bool,
 }
 
 impl Restore<'_> {
-    /// The tables that are still to be restored.
+    /// Returns the tables that still need to be restored.
     fn targets(
         &self,
         there: &[There],
@@ -469,8 +475,8 @@ impl Restore<'_> {
         Ok(targets)
     }
 
-    /// Decides how a table is restored, or returns why that is impossible; none if it was restored
-    /// before.
+    /// Plans the restore of one table. Returns `None` if an earlier attempt completed it, and an
+    /// error if the target name is in use.
     fn target(
         &self,
         there: Option<&There>,
@@ -484,7 +490,7 @@ impl Restore<'_> {
             None => (fresh(), false),
             Some(there) => match &there.definition.restoring {
                 Some(run) if is_filled_by(there, &self.identity) => (run.to_string(), true),
-                // An earlier attempt ended before it could delete the table.
+                // An earlier attempt was interrupted before it dropped the empty table.
                 Some(run) if is_whole && **run == *CLOSED => (fresh(), false),
                 Some(_) => {
                     return Err(BackupError::Unfit(format!(

@@ -1,12 +1,12 @@
-//! A run: it reads the tables, finds what changed since the last run, and collects that in a second
-//! file.
+//! A backup run: scans the tables and writes the changes since the previous run to a staging file.
 //!
-//! Each table is read in parts, by several threads through all endpoints at once. The first run,
-//! and a full one, read everything; others read the items whose states have changed.
+//! Tables are scanned in segments, in parallel across all endpoints. The first run and full runs
+//! read every item. Incremental runs read only the hash buckets that changed.
 //!
-//! Promises: the backup file is changed only when the run is whole, in one transaction; a run that
-//! was killed is continued, or what it left is deleted if it cannot be; each item has the state of
-//! some moment of the run.
+//! Guarantees:
+//! - The backup file is updated in one transaction, after the scan is complete.
+//! - An interrupted run is resumed, or its staging file is discarded if that is impossible.
+//! - Each item is backed up in a state that it had at some point during the run.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -30,61 +30,62 @@ use crate::sums::{AllSums, ask_sums, kept_sums};
 use crate::view::{Ready, View};
 use crate::{BackupError, Progress, Watcher, followed, join, keys, logging};
 
-/// How many parts a table is read in: several threads share them, and a killed run need not read a
-/// finished part again.
+/// Number of segments per table scan. Segments are the unit of parallelism, and a resumed run skips
+/// the finished ones.
 pub const SEGMENTS: u32 = 16;
-/// How many pages may wait to be written: each holds some MiB.
+/// Maximum number of scanned pages waiting to be written. Each holds several MiB.
 const MAX_WAITING: usize = 4;
-/// How often collected items are committed: a killed run reads at most this much again.
+/// Interval between commits of the staging file. An interrupted run loses at most this much work.
 const COMMIT_MS: u64 = 1_000;
 
-/// What the operator asks for.
+/// Options for a backup run.
 #[derive(Clone, Debug, Default)]
 pub struct BackupPlan {
     pub file: PathBuf,
     /// The tables to back up; empty for all.
     pub tables: Vec<String>,
-    /// How long earlier states are kept, in microseconds; none for the same as before.
+    /// Retention period for earlier runs, in microseconds. `None` keeps the file's current setting.
     pub keep_us: Option<u64>,
-    /// Whether everything is read, even if it seems unchanged.
+    /// Whether to read every item instead of making an incremental backup.
     pub full: bool,
-    /// How many owners are asked; none for a majority.
+    /// Read quorum. `None` means a majority of the replicas.
     pub r: Option<u32>,
-    /// Tables that are gone from the cluster, and are to be deleted from the file.
+    /// Dropped tables to remove from the backup file.
     pub forget: Vec<String>,
 }
 
-/// The result of a run.
+/// Result of a backup run.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
     pub backup: i64,
-    /// Items in the file.
+    /// Total number of items in the backup file.
     pub items: u64,
-    /// Items that nodes were asked for: those that changed, and their neighbours.
+    /// Number of items read from the cluster: the changed items and the other items in their hash
+    /// buckets.
     pub read: u64,
-    /// Items that are new or have changed, and items that are gone.
+    /// Number of items created or changed since the previous run.
     pub changed: u64,
     pub gone: u64,
     pub tables: Vec<String>,
     /// Tables that the cluster no longer has.
     pub missing: Vec<String>,
-    /// Whether it continued a run that had been killed.
+    /// Whether this run resumed an interrupted run.
     pub resumed: bool,
-    /// When it was finished, by the cluster's clock, in microseconds since the Unix epoch.
+    /// Finish time by the cluster's clock, in microseconds since the Unix epoch.
     pub finished_us: u64,
 }
 
-/// The path of the collecting file.
+/// Returns the path of the staging file for a backup file.
 fn partial(file: &Path) -> PathBuf {
     let mut name = file.as_os_str().to_owned();
     name.push(".partial");
     name.into()
 }
 
-/// How long a run waits until all endpoints have said which cluster they belong to.
+/// How long a backup run waits for all endpoints to report their cluster id.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// Makes a backup, through these clients.
+/// Backs up the cluster, resuming an interrupted run if there is one.
 pub fn run(
     plan: &BackupPlan,
     sources: &[Source],
@@ -105,8 +106,7 @@ pub fn run(
     if !first.resumed {
         return Ok(first);
     }
-    // The run that was continued may have collected most items long ago, so a second run follows at
-    // once.
+    // The resumed run may have staged most of its items long ago, so run again to catch up.
     let rest = run_once(plan, sources, watch, &mut resumed)?;
     Ok(Report {
         read: first.read + rest.read,
@@ -117,9 +117,8 @@ pub fn run(
     })
 }
 
-/// Whether a run may have failed because of what an earlier one left: that may name places in a
-/// table which no longer exist, or be unreadable. If it were kept, every run would fail in the same
-/// way.
+/// Returns true if the error may be caused by the staging file of an interrupted run, which may be
+/// unreadable or hold stale cursors. Keeping such a file would make every run fail.
 fn is_of_what_was_left(error: &BackupError) -> bool {
     match error {
         BackupError::Refused { problem, .. } => {
@@ -133,7 +132,8 @@ fn is_of_what_was_left(error: &BackupError) -> bool {
     }
 }
 
-/// Makes one run. Reports whether it continues an earlier one, even if it fails.
+/// Performs one backup run. Sets `resumed` if it resumes an interrupted run, even when it then
+/// fails.
 fn run_once(
     plan: &BackupPlan,
     sources: &[Source],
@@ -174,7 +174,8 @@ fn run_once(
     keys::note(&new, &first.keys()?)?;
     let newest = old.as_ref().map(join::newest).transpose()?.flatten();
     drop(old);
-    // The items of a run that was continued may be older than its beginning. Another one follows at once.
+    // Skip history in a resumed run, whose items may predate its start time. The catch-up run
+    // fetches it.
     if !*resumed {
         let run = history::Run {
             backup: newest.map_or(1, |(backup, _)| backup + 1),
@@ -205,7 +206,7 @@ fn refuse_other(old: &File<'_>, cluster: &Cluster) -> Result<(), BackupError> {
     }
 }
 
-/// Chooses the tables to read, and how.
+/// Selects the tables to back up and decides between a full and an incremental scan for each.
 fn choose(
     plan: &BackupPlan,
     source: &Source,
@@ -226,7 +227,7 @@ fn choose(
             return Err(BackupError::NoSuchTable(name.clone(), "in the cluster"));
         }
     }
-    // A table that is half restored is left out: its items come from a backup.
+    // Skip partly restored tables: their items are already in a backup.
     let is_whole = |found: &&Found| found.definition.restoring.is_none();
     let summed = match old {
         Some(old) => summed(old)?,
@@ -243,7 +244,8 @@ fn choose(
         let n = found.definition.n;
         let r = plan.r.unwrap_or(majority(n, cluster)).min(n);
         let id = table_id(source, &found.name, cluster, r)?;
-        // A table that was deleted and made anew is another one. Nobody adds up strict ones.
+        // A recreated table has a new id, so its old checksums do not apply. Strict tables have no
+        // checksums.
         let is_known = id.is_some_and(|id| summed.get(&found.name) == Some(&id.0));
         let is_whole = plan.full || !is_same || r < majority(n, cluster);
         let noted = old.map(|old| old.note(&followed::note(&found.name)));
@@ -266,13 +268,13 @@ fn choose(
     tables.collect()
 }
 
-/// The tables for which the file's checksums are valid, with their ids in the cluster.
+/// Returns the names and ids of the tables that the file's partition checksums cover.
 fn summed(old: &File<'_>) -> Result<BTreeMap<String, u64>, BackupError> {
     let noted = old.note("sums_of")?.unwrap_or_default();
     Ok(serde_json::from_str(&noted).unwrap_or_default())
 }
 
-/// A table's id in the cluster; none if this node cannot say.
+/// Returns the table's id, or `None` if the node returns no checksums for it.
 fn table_id(
     source: &Source,
     table: &str,
@@ -284,7 +286,8 @@ fn table_id(
     Ok(sums.first().map(|sums| sums.table))
 }
 
-/// Prepares the collecting file for this run. Returns whether it continues an earlier run.
+/// Resets the staging file for this run. Returns true instead if it holds an interrupted run with
+/// the same parameters, which is resumed.
 fn prepare(
     plan: &BackupPlan,
     cluster: &Cluster,
@@ -297,7 +300,7 @@ fn prepare(
     let base = base.map(|(backup, checksum)| (backup, checksum.to_string()));
     let tables = tables.iter().map(|table| {
         let module = table.module.as_ref().map(|module| &module.digest);
-        // A table that was deleted and made anew is another one, with other places.
+        // Include the table id, because scan cursors are invalid for a recreated table.
         let id = table.id.map(|id| id.0);
         json!([table.found.name, id, table.r, table.whole, module])
     });
@@ -341,7 +344,7 @@ fn prepare(
     Ok(false)
 }
 
-/// The parts that are still to be read.
+/// Returns a scan job for each segment that still needs to be read.
 fn jobs<'t>(
     tables: &'t [Table],
     cluster: &Cluster,
@@ -383,7 +386,7 @@ fn jobs<'t>(
     Ok(jobs)
 }
 
-/// Reads all parts, on a thread for each source. Returns how many items were read.
+/// Runs all scan jobs, with one thread per connection, and returns the number of items read.
 fn read_all(
     plan: &BackupPlan,
     cluster: &Cluster,
@@ -406,13 +409,13 @@ fn read_all(
         drop(send);
         let written = collect(new, receive.iter(), watch);
         is_over.store(true, Ordering::Relaxed);
-        // This lets threads that wait for room go on, and see that the run is over.
+        // Drain the channel so that blocked workers wake up and see the abort flag.
         receive.iter().for_each(drop);
         written
     })
 }
 
-/// What is still to be read of a part; none when it is finished.
+/// Returns the job for the unread part of a segment, or `None` if the segment is finished.
 fn job<'t>(
     new: &File<'_>,
     table: &'t Table,
@@ -437,7 +440,7 @@ fn job<'t>(
     Ok(Some(Job { table, segment, buckets, cursor, after }))
 }
 
-/// Writes the batches as they come, and counts their items.
+/// Writes page diffs to the staging file as they arrive and returns the number of items read.
 fn collect(
     new: &File<'_>,
     batches: impl Iterator<Item = Result<Batch, BackupError>>,
@@ -459,7 +462,7 @@ fn collect(
         let batch = match batch {
             Ok(batch) => batch,
             Err(error) => {
-                // What was collected so far need not be read again.
+                // Commit the progress so far, so that the next run can resume.
                 new.run("COMMIT")?;
                 return Err(error);
             }
@@ -494,7 +497,7 @@ fn write(new: &File<'_>, batch: &Batch, backup: i64, next_id: &mut i64) -> rusql
     let mut pauses = Pauses::begin();
     for fresh in &batch.found {
         pauses.take();
-        // An item keeps its id, and its place in the index.
+        // A changed item keeps its row id and its index entry.
         let id = match fresh.id {
             Some(id) => {
                 replace.execute([id])?;

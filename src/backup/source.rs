@@ -1,7 +1,7 @@
-//! Sends the requests of a backup or a restore to a cluster, one at a time on each of its threads.
+//! Blocking client for the requests that backups, restores and table copies send to a cluster.
 //!
-//! Promises: a request whose failure may pass is repeated, but not forever; an error names what was
-//! asked for.
+//! Guarantees: transient failures are retried a bounded number of times, and errors name the
+//! operation that failed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -28,69 +28,69 @@ use crate::protocol::siblings::StateHash;
 use crate::protocol::strict::request::{Followed, Version};
 use crate::view::Module;
 
-/// How often a request is tried: with the waits in between, this takes as long as a node takes to
-/// restart.
+/// Maximum attempts per request. With the retry delays, this covers a node restart.
 const MAX_TRIES: u32 = 30;
-/// How long to wait between two tries.
+/// Default delay between attempts.
 const WAIT: Duration = Duration::from_secs(1);
-/// The longest wait that a node may ask for.
+/// Upper bound on a `Retry-After` delay, except when rate limited.
 const MAX_WAIT: Duration = Duration::from_secs(10);
-/// The status of an answer when a limit is used up, and how long a request may wait for the limit
-/// in all: 500 items at one in seven seconds.
+/// HTTP status of a rate-limited request. Such a request is retried for up to
+/// `MAX_RATE_LIMIT_WAIT`, enough for a batch of 500 items at one item per seven seconds.
 const TOO_MANY: u16 = 429;
 const MAX_LIMITED: Duration = Duration::from_secs(3_600);
-/// How long a node may take for a page: it makes pages at the pace of background work.
+/// Server-side timeout for one page. It is long because nodes throttle scans as background work.
 const PAGE_TIMEOUT_MS: &str = "20000";
 
-/// A cluster, through one client.
+/// A blocking client for one cluster, with retries.
 #[derive(Clone)]
 pub struct Source {
     client: Client,
     runtime: Handle,
     max_tries: u32,
-    /// Whether the requests of clients go first.
+    /// Whether requests run at background priority, yielding to client traffic.
     in_background: bool,
 }
 
-/// A node, as another one sees it.
+/// Status of a cluster member, as reported by the queried node.
 #[derive(Clone, Debug)]
 pub struct Member {
     pub name: String,
     pub is_up: bool,
-    /// How many writes the node that was asked keeps for this one.
+    /// Number of hints that the queried node holds for this member.
     pub hints: u64,
 }
 
-/// What a run has to know of the cluster.
+/// Identity and size of a cluster.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
     pub id: String,
     pub partitions: u32,
     pub members: u32,
-    /// How far this machine's clock is ahead of the node that answered, if the answer tells.
+    /// How far the local clock is ahead of the responding node's clock. `None` if the response has
+    /// no usable `Date` header.
     pub ahead_us: Option<i64>,
 }
 
-/// A table of the cluster.
+/// Name and definition of a table in the cluster.
 #[derive(Clone, Debug)]
 pub struct Found {
     pub name: String,
-    /// The definition as the cluster shows it.
+    /// The table definition, as the JSON that the cluster returned.
     pub json: Map<String, Value>,
     pub definition: TableDefinition,
 }
 
-/// A part of a table, and how it is read.
+/// Parameters for scanning one segment of a table.
 #[derive(Clone, Debug)]
 pub struct Part<'a> {
     pub table: &'a str,
-    /// Which part this is, and of how many: the second of eight is `(2, 8)`.
+    /// One-based segment number and segment count: `(2, 8)` is the second of eight.
     pub segment: (u32, u32),
     pub r: u32,
-    /// Whether only states are needed, without values.
+    /// Whether to return only keys and state hashes, without values.
     pub states: bool,
-    /// The number of buckets, and those to read; none for all. With buckets, the segment is a
-    /// single partition.
+    /// The total number of hash buckets and the buckets to read, or `None` for all. If set, the
+    /// segment must be a single partition.
     pub buckets: Option<(u32, Arc<BTreeSet<u32>>)>,
 }
 
@@ -105,17 +105,19 @@ impl Part<'_> {
 }
 
 impl Source {
-    /// Sends requests through this client. Do not use it on a thread of the runtime itself.
+    /// Wraps an async client. The methods block, so they must not be called from a thread of
+    /// `runtime`.
     pub fn new(client: Client, runtime: Handle) -> Self {
         Source { client, runtime, max_tries: MAX_TRIES, in_background: true }
     }
 
-    /// The same source, for work that clients wait for: it goes beside their requests.
+    /// Returns a copy whose requests are not throttled as background work, for use while clients
+    /// are blocked.
     pub fn urgent(&self) -> Self {
         Source { in_background: false, ..self.clone() }
     }
 
-    /// Says at which pace nodes carry out a request for copies.
+    /// Adds this client's priority to a bulk read or write request.
     fn paced(&self, request: Request) -> Request {
         match self.in_background {
             true => request,
@@ -123,17 +125,17 @@ impl Source {
         }
     }
 
-    /// The client, for calls that have types of their own.
+    /// Returns the underlying client, for typed calls.
     pub fn client(&self) -> &Client {
         &self.client
     }
 
-    /// Blocks until an answer is there.
+    /// Blocks until the future completes.
     pub fn wait<T>(&self, answer: impl Future<Output = T>) -> T {
         self.runtime.block_on(answer)
     }
 
-    /// Writes as any client does, and waits when a limit is used up.
+    /// Performs an ordinary client write, retrying while it is rate limited.
     pub fn write<T: Send + 'static>(&self, call: impl Fn() -> Call<T>) -> Result<T, BackupError> {
         let mut limited = Duration::ZERO;
         loop {
@@ -149,12 +151,13 @@ impl Source {
         }
     }
 
-    /// The same source, without repeated tries.
+    /// Returns a copy that makes only one attempt per request.
     pub fn impatient(&self) -> Self {
         Source { max_tries: 1, ..self.clone() }
     }
 
-    /// Sends a request whose answer must be a success, and repeats it while its failure may pass.
+    /// Sends a request and retries transient failures. A non-2xx response becomes an error that
+    /// names `operation`.
     fn send(&self, what: &str, request: Request) -> Result<Reply, BackupError> {
         let mut tries = 1;
         let mut limited = Duration::ZERO;
@@ -170,7 +173,8 @@ impl Source {
                 }
                 Err(error) => (error.into(), WAIT),
             };
-            // When a quorum is not met, another endpoint helps more than waiting.
+            // Give up early on a quorum failure: another endpoint is more likely to help than
+            // waiting.
             let is_unmet = matches!(&error, BackupError::Refused { problem, .. }
                 if problem.code == "quorum_unmet");
             if !error.is_unavailable() || tries >= self.max_tries || is_unmet && tries >= 3 {
@@ -179,7 +183,8 @@ impl Source {
             if tries == 1 && matches!(error, BackupError::Client(_)) && self.max_tries > 1 {
                 logging::say(&format!("kinfold: {error}; trying again for half a minute"));
             }
-            // The limits of an access key are always renewed, however slowly.
+            // Rate-limited attempts do not count towards the maximum, because the token bucket
+            // always refills eventually.
             let is_limited = matches!(&error, BackupError::Refused { problem, .. }
                 if problem.status == TOO_MANY);
             if is_limited && limited < MAX_LIMITED {
@@ -196,7 +201,7 @@ impl Source {
         Ok(self.send(what, request)?.json()?)
     }
 
-    /// The id and the size of the cluster. Every client with any permission may read these.
+    /// Fetches the cluster's id and size. Any access key may read them.
     pub fn cluster(&self) -> Result<Cluster, BackupError> {
         let too_old = || {
             BackupError::Unfit(
@@ -221,7 +226,7 @@ impl Source {
         })
     }
 
-    /// The cluster's tables.
+    /// Lists the cluster's tables.
     pub fn tables(&self) -> Result<Vec<Found>, BackupError> {
         let shown = self.json("listing the tables", Request::get("/v1/tables"))?;
         let tables = shown["tables"].as_array().into_iter().flatten();
@@ -233,7 +238,8 @@ impl Source {
         tables.collect()
     }
 
-    /// The module that folds a table, if the table names an existing reconciler.
+    /// Downloads the table's reconciler module. Returns `None` if the table has no reconciler or it
+    /// was deleted.
     pub fn module_of(&self, table: &Found) -> Result<Option<Module>, BackupError> {
         let Some(name) = &table.definition.reconciler else {
             return Ok(None);
@@ -265,7 +271,8 @@ impl Source {
         }))
     }
 
-    /// One page of a part: its pieces, and where the next page begins.
+    /// Reads one page of a segment. Returns its records, the next cursor (`None` after the last
+    /// page) and the response size in bytes.
     pub fn page(
         &self,
         part: &Part<'_>,
@@ -286,12 +293,14 @@ impl Source {
         self.pieces(&format!("reading table {}", part.table), self.paced(request))
     }
 
-    /// Where a table's history has all that was done so far.
+    /// Returns, for each Raft group, a position in the table's history that covers all completed
+    /// writes.
     pub fn settled(&self, table: &str) -> Result<Settled, BackupError> {
         self.of_history(table, String::new())
     }
 
-    /// Records of a table's history that lie behind these places of its groups.
+    /// Fetches the table's history records after the given cursors, one per Raft group. Groups with
+    /// `None` are skipped.
     pub fn records(
         &self,
         table: &str,
@@ -309,8 +318,8 @@ impl Source {
         })
     }
 
-    /// These items of a table, each as `r` of its owners have it. An item that is not there comes as
-    /// a state alone. The answer may end early, after one item at least.
+    /// Reads items by key with read quorum `r`. A missing item is returned as a state hash only.
+    /// The response may be truncated, but has at least one item.
     pub fn items(&self, table: &str, r: u32, keys: &[ItemKey]) -> Result<Vec<Piece>, BackupError> {
         let mut body = Vec::new();
         for key in keys {
@@ -323,7 +332,7 @@ impl Source {
         Ok(self.pieces(&format!("reading table {table}"), request)?.0)
     }
 
-    /// The checksums of partitions, as far as the node knows them.
+    /// Fetches the checksums of those partitions in the segment for which the node has them.
     pub fn sums(&self, part: &Part<'_>) -> Result<Vec<PartitionSums>, BackupError> {
         let request = part.request().query("sums", "true");
         let (pieces, ..) = self.pieces(&format!("looking at table {}", part.table), request)?;
@@ -351,7 +360,7 @@ impl Source {
         }
     }
 
-    /// Sends items to a table that is being restored; `w` of its nodes must store them.
+    /// Writes encoded items to a table that is being restored, with write quorum `w`.
     pub fn store(&self, table: &str, w: u32, items: Bytes) -> Result<(), BackupError> {
         let request = Request::put(copies_of(table), items)
             .query("w", &w.to_string())
@@ -360,7 +369,7 @@ impl Source {
         self.send(&format!("restoring table {table}"), request).map(drop)
     }
 
-    /// Sends items to a table that this run fills from another one.
+    /// Writes encoded items to the target table of the copy run `run_id`.
     pub fn fill(&self, table: &str, run: &str, items: Bytes) -> Result<(), BackupError> {
         let request = Request::put(copies_of(table), items)
             .query("run", run)
@@ -369,7 +378,7 @@ impl Source {
         self.send(&format!("filling table {table}"), request).map(drop)
     }
 
-    /// Makes a table, or gives an empty one another definition.
+    /// Creates a table, or replaces the definition of an empty table.
     pub fn set_table(&self, name: &str, json: &Map<String, Value>) -> Result<(), BackupError> {
         let request = Request::put(path_of(name), Value::Object(json.clone()).to_string());
         let what = format!("making table {name}");
@@ -383,7 +392,7 @@ impl Source {
         self.send(&what, request).map(drop)
     }
 
-    /// Changes some settings of a table.
+    /// Updates the given settings of a table and returns the response body.
     pub fn change_table(&self, name: &str, settings: &Value) -> Result<Value, BackupError> {
         let patch = kinfold_client::http::Method::PATCH;
         let request = Request::new(patch, path_of(name)).body(settings.to_string());
@@ -391,7 +400,7 @@ impl Source {
         self.json(&what, request.content_type("application/json")?)
     }
 
-    /// The cluster's nodes, as the node that answers sees them.
+    /// Lists the cluster's members as the responding node sees them, excluding removed nodes.
     pub fn members(&self) -> Result<Vec<Member>, BackupError> {
         let shown = self.json("looking at the nodes", Request::get("/v1/cluster"))?;
         let members = shown["members"].as_array().into_iter().flatten();
@@ -404,14 +413,14 @@ impl Source {
         Ok(members.collect())
     }
 
-    /// The cluster's access keys, with the hashes of their secrets.
+    /// Lists the cluster's access keys, with the hashes of their secrets.
     pub fn keys(&self) -> Result<Vec<Value>, BackupError> {
         let request = Request::get("/v1/access/keys").query("hashes", "true");
         let shown = self.json("reading the access keys", request)?;
         Ok(shown["keys"].as_array().cloned().unwrap_or_default())
     }
 
-    /// Makes an access key of a backup again; an existing one stays as it is.
+    /// Recreates a backed-up access key. An existing key is left unchanged.
     pub fn bring_key(&self, key: &Value) -> Result<(), BackupError> {
         let id = key["id"].as_str().unwrap_or_default();
         let mut body = Map::new();
@@ -428,14 +437,16 @@ impl Source {
         }
     }
 
-    /// A reconciler's current digest, and all digests that it has.
+    /// Returns the digest of a reconciler's current module and the digests of all its versions, or
+    /// `None` if it does not exist.
     pub fn digests(&self, name: &str) -> Result<Option<(String, Vec<String>)>, BackupError> {
         let path = format!("/v1/reconcilers/{}", segment(name.as_bytes()));
         let shown = match self.json("looking for a reconciler", Request::get(path)) {
             Err(BackupError::Refused { problem, .. }) if problem.code == "no_such_reconciler" => {
                 return Ok(None);
             }
-            // A client that may define tables may still add a module, even one that exists.
+            // Without read permission, assume that the module is missing. Uploading an existing
+            // module is harmless.
             Err(BackupError::Refused { problem, .. }) if problem.code == "forbidden" => {
                 return Ok(Some((String::new(), Vec::new())));
             }
@@ -446,11 +457,10 @@ impl Source {
         Ok(Some((digest(&shown), versions.map(digest).collect())))
     }
 
-    /// Adds a module to a reconciler without making it the current one; makes the reconciler if
-    /// need be.
+    /// Uploads a module version without making it current. Creates the reconciler if necessary.
     pub fn add_module(&self, module: &Module) -> Result<(), BackupError> {
         let path = format!("/v1/reconcilers/{}", segment(module.name.as_bytes()));
-        // The module folded this table before, so its law check does not matter.
+        // The table already used this module, so accept it even if it fails the merge law checks.
         let request = Request::put(path, module.bytes.clone())
             .query("current", "false")
             .query("accept", "unlawful")
@@ -459,9 +469,9 @@ impl Source {
     }
 }
 
-/// Refuses endpoints of other clusters than the one with this id, since their items would be mixed.
-/// Endpoints that do not answer in time are skipped. Returns the time by the clocks of those that
-/// do.
+/// Fails if an endpoint belongs to a cluster other than `id`, which would mix the items of two
+/// clusters. Skips endpoints that do not respond within `timeout`. Returns a clock adjusted to the
+/// responding nodes.
 pub fn check_clusters(
     sources: &[Source],
     id: &str,
@@ -470,7 +480,7 @@ pub fn check_clusters(
     let (told, answers) = channel();
     for source in sources {
         let (source, told) = (source.clone(), told.clone());
-        // The thread is not joined, so that an endpoint which hangs delays nothing.
+        // The thread is detached, so that a hung endpoint cannot block past the timeout.
         std::thread::spawn(move || told.send(source.impatient().cluster()));
     }
     drop(told);
@@ -489,7 +499,7 @@ pub fn check_clusters(
     }
 }
 
-/// The definition that the cluster shows.
+/// Parses a table definition from the JSON that the cluster returns.
 pub fn definition(json: &Map<String, Value>) -> Result<TableDefinition, BackupError> {
     let mut json = json.clone();
     for shown in ["name", "folds_with"] {

@@ -1,5 +1,5 @@
-//! Asks for the checksums of the cluster's partitions when a run begins. The next run finds the
-//! changes by them.
+//! Records the cluster's partition checksums at the start of a backup run. The next run compares
+//! them to find changes.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -15,22 +15,23 @@ use crate::reading::Table;
 use crate::run::SEGMENTS;
 use crate::source::{Cluster, Part, Source};
 
-/// The checksums of partitions, by the tables' number of replicas and the partition.
+/// Partition checksums, keyed by replication factor and partition.
 pub type AllSums = BTreeMap<(u32, u32), PartitionSums>;
 
-/// Asks for the checksums of all partitions before anything is read, so that later changes show in
-/// the next run. A run that is continued has asked when it began.
+/// Fetches the checksums of all partitions into the staging file. Must be called before the scan,
+/// so that the next run detects changes made during it. A resumed run keeps its original checksums.
 pub fn ask_sums(
     tables: &[Table],
     cluster: &Cluster,
     sources: &[Source],
     new: &File<'_>,
 ) -> Result<(), BackupError> {
-    // If fewer owners are read, their items may differ from the checksums, and the next run would
-    // miss those.
+    // Skip tables read from less than a majority: the items may not match the checksums, and the
+    // next run would miss the difference.
     let tables = tables
         .iter()
-        // Tables whose changes are followed need no checksums, and strict ones have none.
+        // Tables backed up through their change feed need no checksums, and strict tables have
+        // none.
         .filter(|table| !table.found.definition.is_strict())
         .filter(|table| table.since.is_none())
         .filter(|table| table.r >= majority(table.found.definition.n, cluster));
@@ -40,7 +41,8 @@ pub fn ask_sums(
     let all = Mutex::new(AllSums::new());
     for (&copies, table) in &asked {
         let next = AtomicU32::new(0);
-        // Only an owner knows the checksums, and each source prefers another node.
+        // Only a primary has a partition's checksums, so try each client in turn: each prefers a
+        // different node.
         let ask = |first: usize| -> Result<(), BackupError> {
             loop {
                 let segment = next.fetch_add(1, Ordering::Relaxed);
@@ -98,7 +100,7 @@ fn keep_sums(new: &File<'_>, all: &AllSums) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// The checksums in a file.
+/// Loads the partition checksums stored in a backup or staging file.
 pub fn kept_sums(file: &File<'_>) -> Result<AllSums, BackupError> {
     let read = || -> rusqlite::Result<AllSums> {
         let mut sums = file.connection.prepare("SELECT copies, partition, sums FROM sums")?;

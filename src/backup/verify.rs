@@ -1,8 +1,9 @@
-//! Checks whether a file is whole, and can be read without a cluster.
+//! Verifies the integrity of a backup file without contacting a cluster.
 //!
-//! Promises: every item is checked, the earlier ones included; damaged items are named by table and
-//! key, even where SQLite cannot read them any more; values of data types are read by the module
-//! that the file has.
+//! Guarantees:
+//! - Every item is checked, including archived versions from earlier runs.
+//! - Corrupt items are reported by table and key, even if SQLite cannot read their rows.
+//! - CRDT values are recomputed with the module stored in the file.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -20,24 +21,25 @@ use crate::source::definition;
 use crate::view::{Module, Ready, View};
 use crate::{BackupError, Progress, Watcher};
 
-/// How many ids are read at a time.
+/// Number of row ids fetched per query.
 const TOGETHER: i64 = 500;
-/// How many damaged items are named; further ones are only counted.
+/// Maximum number of corrupt items listed by name. Any more are only counted.
 pub const MAX_NAMED: usize = 1_000;
 
-/// The result of a check.
+/// Result of verifying a backup file.
 #[derive(Clone, Debug, Default)]
 pub struct Report {
-    /// Items as of the newest backup, and earlier ones.
+    /// Number of items in the latest backup run.
     pub items: u64,
     pub earlier: u64,
     pub tables: u64,
     pub backups: u64,
     pub finished_at: String,
     pub finished_us: u64,
-    /// Of the tables that the cluster had, the one that was read longest ago, and when that began.
+    /// The least recently backed-up table that was not dropped, and the start time of that run in
+    /// microseconds.
     pub oldest: Option<(String, u64)>,
-    /// The names of damaged items, with the reasons.
+    /// Names of the corrupt items, with the reasons.
     pub damaged: Vec<(String, String)>,
     pub damaged_count: u64,
 }
@@ -51,45 +53,45 @@ impl Report {
     }
 }
 
-/// The views of the tables, by name: with them the tables' modules read items.
+/// Lazily created value resolvers, by table name.
 #[derive(Default)]
 struct Views {
     of: BTreeMap<String, Option<View>>,
-    /// Modules that cannot be run.
+    /// Digests of the modules that failed their integrity check.
     damaged: BTreeSet<String>,
-    /// Tables whose items cannot be read, with the reasons.
+    /// Tables for which no resolver could be created, with the reasons.
     unusable: Vec<(String, String)>,
     ready: Ready,
 }
 
-/// One item of the file.
+/// An item row read from the backup file, after checksum verification.
 pub enum Found {
     Whole(Box<Kept>),
     Damaged {
         name: String,
         why: String,
-        /// The run by which the item was gone, if that is known.
+        /// The backup run in which the item was replaced or deleted, if known.
         until: Option<i64>,
     },
 }
 
-/// An item, with the runs that had it.
+/// An item version and the range of backup runs that contain it.
 pub struct Kept {
     pub item: Item,
     checksum: Sum,
-    /// The run that found it, and the one by which it was gone.
+    /// The backup run that first stored this version.
     backup: i64,
     until: Option<i64>,
 }
 
 impl Kept {
-    /// Whether the item was there when this run was finished.
+    /// Returns true if this version was current at the end of the given backup run.
     pub fn was_there(&self, backup: i64) -> bool {
         self.backup <= backup && self.until.is_none_or(|until| until > backup)
     }
 }
 
-/// Checks a whole file.
+/// Verifies a backup file and reports all corruption found.
 pub fn verify(path: &Path, watch: Watcher<'_>) -> Result<Report, BackupError> {
     let file = File::open(path, false)?;
     let (newest_backup, expected) =
@@ -150,12 +152,12 @@ pub fn verify(path: &Path, watch: Watcher<'_>) -> Result<Report, BackupError> {
     Ok(report)
 }
 
-/// The only number that a query returns.
+/// Runs a query that returns a single integer.
 fn number(file: &File<'_>, sql: &str) -> Result<i64, BackupError> {
     file.read(file.connection.query_row(sql, [], |row| row.get(0)))
 }
 
-/// Reports the file's backups and tables, and returns how many items the newest backup had.
+/// Adds run and table statistics to the report and returns the item count of the latest run.
 fn tell_backups(file: &File<'_>, newest: i64, report: &mut Report) -> Result<i64, BackupError> {
     report.backups = number(file, "SELECT count(*) FROM backups")?.cast_unsigned();
     let tables = number(file, "SELECT count(DISTINCT table_name) FROM tables")?;
@@ -181,7 +183,7 @@ fn tell_backups(file: &File<'_>, newest: i64, report: &mut Report) -> Result<i64
     Ok(count)
 }
 
-/// Reports items that lack what the next run or a restore needs of them.
+/// Reports items that are missing from the key index, and archived items without stored state.
 fn check_places(file: &File<'_>, report: &mut Report) -> Result<(), BackupError> {
     let unplaced = "SELECT count(*) FROM items WHERE id NOT IN (SELECT id FROM places)";
     let unplaced = number(file, unplaced)?;
@@ -198,7 +200,7 @@ fn check_places(file: &File<'_>, report: &mut Report) -> Result<(), BackupError>
     Ok(())
 }
 
-/// The file's tables, each as the last run that read it found it, up to this run.
+/// Returns every table in the file, with its metadata as of run number `backup`.
 pub fn tables(file: &File<'_>, backup: i64) -> Result<Vec<(String, Latest)>, BackupError> {
     let names = || -> rusqlite::Result<Vec<String>> {
         let sql = "SELECT DISTINCT table_name FROM tables WHERE backup <= ?1 ORDER BY table_name";
@@ -213,8 +215,7 @@ pub fn tables(file: &File<'_>, backup: i64) -> Result<Vec<(String, Latest)>, Bac
     Ok(tables)
 }
 
-/// Checks whether tables, modules and access keys are those that were written. Returns the digests
-/// of the modules that are not.
+/// Checks the manifest hash and each module's digest. Returns the digests of the corrupt modules.
 fn check_frame(file: &File<'_>, report: &mut Report) -> Result<BTreeSet<String>, BackupError> {
     if !has_its_frame(file)? {
         let why = "what it says of runs, tables, modules or access keys was changed";
@@ -234,7 +235,7 @@ fn check_frame(file: &File<'_>, report: &mut Report) -> Result<BTreeSet<String>,
     Ok(damaged)
 }
 
-/// SQLite's own check of its pages.
+/// Runs `PRAGMA integrity_check` and reports its findings.
 fn check_pages(file: &File<'_>, report: &mut Report) -> Result<(), BackupError> {
     let checked = || -> rusqlite::Result<Vec<String>> {
         let mut check = file.connection.prepare("PRAGMA integrity_check(8)")?;
@@ -250,7 +251,8 @@ fn check_pages(file: &File<'_>, report: &mut Report) -> Result<(), BackupError> 
     Ok(())
 }
 
-/// What is wrong with a data type's item; none if its module gives the value that people see.
+/// Resolves an item's stored siblings again and compares the result with the stored value. Returns
+/// a description of the problem, or `None` if there is none.
 fn misread(file: &File<'_>, views: &mut Views, item: &Item) -> Option<String> {
     let stored = item.stored.as_ref()?;
     let key = item.key();
@@ -259,7 +261,7 @@ fn misread(file: &File<'_>, views: &mut Views, item: &Item) -> Option<String> {
         Err(damage) => return Some(damage.to_string()),
     };
     if !views.of.contains_key(&item.table) {
-        // A fault in one table must not hide the others.
+        // Record the error and continue, so that the other tables are still checked.
         let view = view_of(file, &item.table, &views.damaged, &mut views.ready);
         let view = view.unwrap_or_else(|error| {
             let why = error.to_string();
@@ -272,7 +274,8 @@ fn misread(file: &File<'_>, views: &mut Views, item: &Item) -> Option<String> {
     (now.value != item.value).then(|| "its module reads it otherwise now".to_owned())
 }
 
-/// A view of a table's items, with its last definition and module.
+/// Creates a resolver from a table's latest definition and module. Returns `None` if the table is
+/// unknown or its module is corrupt.
 fn view_of(
     file: &File<'_>,
     table: &str,
@@ -293,7 +296,8 @@ fn view_of(
     Ok(Some(view))
 }
 
-/// A module in the file.
+/// Loads a module from the backup and verifies its digest. Returns `None` if the file does not have
+/// it.
 pub fn module(file: &File<'_>, digest: &str) -> Result<Option<Module>, BackupError> {
     let is_built_in = file.note(&built_in(digest))?.is_some();
     let found = file.connection.query_row(
@@ -305,7 +309,7 @@ pub fn module(file: &File<'_>, digest: &str) -> Result<Option<Module>, BackupErr
                 digest: digest.to_owned(),
                 bytes: row.get(1)?,
                 built_in: is_built_in,
-                // This is found out when the module runs.
+                // The real kind is determined when the module is compiled.
                 is_data_type: false,
             })
         },
@@ -322,8 +326,8 @@ pub fn module(file: &File<'_>, digest: &str) -> Result<Option<Module>, BackupErr
     }
 }
 
-/// Calls back with every item of the file, or of one of its tables, damaged ones included: one at a
-/// time, since a single item may take as much memory as many usual ones.
+/// Calls `visit` for each item row of the file or of one table, including corrupt rows. Reads one
+/// row at a time to bound memory, since a single item can be very large.
 pub fn each(
     file: &File<'_>,
     table: Option<&str>,
@@ -353,7 +357,7 @@ pub fn each(
     if table.is_some() {
         return Ok(());
     }
-    // The places have a second copy of each key.
+    // Find deleted rows through the `places` index, which has a second copy of each key.
     let gone = || -> rusqlite::Result<Vec<i64>> {
         let gone = "SELECT id FROM places WHERE id NOT IN (SELECT id FROM stored) LIMIT ?1";
         let mut gone = file.connection.prepare(gone)?;
@@ -365,7 +369,7 @@ pub fn each(
     Ok(())
 }
 
-/// The next ids in a table of the file, for the items of one of the cluster's tables, or of all.
+/// Returns the next batch of row ids from `sql_table`, optionally only for the items of `table`.
 fn ids(
     file: &File<'_>,
     place: &str,
@@ -381,7 +385,7 @@ fn ids(
     next.query_map((after, TOGETHER, table), |row| row.get(0))?.collect()
 }
 
-/// The item with this id, as of the newest backup or an earlier one.
+/// Reads a current or archived item by row id. Returns `None` if the row does not exist.
 fn with_id(file: &File<'_>, id: i64) -> rusqlite::Result<Option<Found>> {
     for (items, until) in [("items", "NULL"), ("earlier_items", "until_backup")] {
         let mut select = file.connection.prepare_cached(&format!(
@@ -396,7 +400,7 @@ fn with_id(file: &File<'_>, id: i64) -> rusqlite::Result<Option<Found>> {
     Ok(None)
 }
 
-/// The items of a partition key, earlier ones included.
+/// Reads all items with a partition key, including archived versions.
 pub fn of_key(
     file: &File<'_>,
     table: &str,
@@ -440,7 +444,7 @@ fn read(row: &Row<'_>) -> rusqlite::Result<Found> {
     })
 }
 
-/// An item that cannot be read. The places have a second copy of its key.
+/// Describes an unreadable item, recovering its key from the `places` index if possible.
 fn lost(file: &File<'_>, id: i64, why: &str) -> Found {
     let named = file.connection.query_row(
         "SELECT table_name, item_key FROM places WHERE id = ?1",

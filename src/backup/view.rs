@@ -1,7 +1,7 @@
-//! Makes the value of an item that people see, here as a node makes it.
+//! Resolves stored siblings to the value that clients see, with the same logic as a node.
 //!
-//! A node sends a backup the stored siblings. The table's module folds them in this process, so
-//! that a backup costs nodes no folds, and a file can be checked without any node.
+//! Nodes send raw siblings, and the backup process runs the table's module itself. A backup
+//! therefore adds no merge load to the cluster, and a file can be verified offline.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,20 +23,20 @@ use crate::protocol::told;
 use crate::reconcile::trial::{Trial, TrialError};
 use crate::reconcile::wasm::SandboxLimits;
 
-/// A reconciler's module, as a cluster or a file has it.
+/// A reconciler's WASM module, downloaded from a cluster or loaded from a backup.
 #[derive(Clone, Debug)]
 pub struct Module {
     pub name: String,
     pub digest: String,
     pub bytes: Vec<u8>,
-    /// Whether it was compiled into the nodes.
+    /// Whether the module is built into the kinfold binary.
     pub built_in: bool,
-    /// Whether it takes operations from clients.
+    /// Whether the module is a data type, which accepts operations from clients.
     pub is_data_type: bool,
 }
 
-/// Modules that are ready to run, by digest. Tables share them, since compiling a module takes
-/// longer than reading a small table.
+/// Compiled modules by digest. Shared between tables, because compiling a module takes longer than
+/// scanning a small table.
 #[derive(Default)]
 pub struct Ready(BTreeMap<String, (Arc<Trial>, ModuleInfo)>);
 
@@ -58,14 +58,14 @@ impl Ready {
     }
 }
 
-/// Makes the items of one table.
+/// Resolves the sibling sets of one table to values, using the table's module.
 pub struct View {
     table: Table,
     trial: Option<Arc<Trial>>,
 }
 
 impl View {
-    /// A view of a table, with the module that folds it.
+    /// Creates a resolver for a table, compiling its module if it is not cached.
     pub fn new(
         name: &str,
         definition: TableDefinition,
@@ -88,7 +88,7 @@ impl View {
         })
     }
 
-    /// The item with this state.
+    /// Builds the backup row for an item's sibling set.
     pub fn item(&self, key: &ItemKey, state: StateHash, set: SiblingSet) -> Item {
         let written_us = set.newest_us();
         let stored = (!self.says_all(&set)).then(|| copies::row_bytes(key, set.clone(), state));
@@ -116,13 +116,14 @@ impl View {
                 item.expires = value.ends_us.and_then(end);
             }
             Response::Siblings { set, .. } => item.conflict = Some(in_json::conflict_text(&set)),
-            // At present the module folds the siblings to nothing.
+            // The module merged the siblings to "absent", so there is no value to store.
             _ => {}
         }
         item
     }
 
-    /// What clients get of an item with this state, and what the table's data type works on.
+    /// Returns the response that a client would get for this sibling set, and the merged state if
+    /// the module ran.
     pub fn shown(&self, key: &ItemKey, set: SiblingSet, now_us: u64) -> (Response, Option<Bytes>) {
         if self.table.has_ended(&set, now_us) {
             return (Response::Absent { context: None }, None);
@@ -139,15 +140,15 @@ impl View {
         (response, state)
     }
 
-    /// The value that clients would see after these operations on an item that does not exist, if
-    /// the table's data type takes them.
+    /// Applies operations to an empty item and returns the resulting JSON value, or `None` if the
+    /// data type rejects them.
     pub fn made_of(&self, key: &ItemKey, operations: &[Value]) -> Option<Value> {
         let (_, view) = self.operated(key, operations)?;
         serde_json::from_slice(&view).ok()
     }
 
-    /// The state that these operations lead to on an item that does not exist, and what clients would
-    /// see of it; none if the table's data type does not take them.
+    /// Applies operations to an empty item and returns the resulting state and rendered value, or
+    /// `None` if the data type rejects them.
     pub fn operated(&self, key: &ItemKey, operations: &[Value]) -> Option<(Bytes, Bytes)> {
         let (trial, module) = (self.trial.as_ref()?, self.table.module.as_ref()?);
         let request = GuestRequest {
@@ -169,13 +170,14 @@ impl View {
         }
     }
 
-    /// Whether the columns contain all that this state has.
+    /// Returns true if the sibling set can be rebuilt from the plain columns, so that it need not
+    /// be stored separately.
     fn says_all(&self, set: &SiblingSet) -> bool {
         let mut versions = set.siblings();
         let Some((_, only)) = versions.next().filter(|_| set.len() == 1) else {
             return false;
         };
-        // The columns do not have the version of an item in a strict table.
+        // The columns hold neither CRDT state nor the item version of a strict table.
         let has_more = self.table.is_data_type() || self.table.definition.is_strict();
         !has_more && only.written_at_us == set.newest_us()
     }

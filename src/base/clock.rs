@@ -1,7 +1,7 @@
-//! Time and random numbers: the only file that asks the system for either.
+//! Clocks and random numbers. No other module reads the system clock or OS entropy.
 //!
-//! Everything else takes a [`Clock`] or numbers drawn from [`Dice`], so that a simulation or a test
-//! decides what time it is and which numbers come up.
+//! Other code takes a [`Clock`] or draws numbers from a [`SeededRng`], so that simulations and
+//! tests are deterministic.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -12,19 +12,19 @@ use rand::{Rng, SeedableRng};
 
 pub use kinfold_protocol::time::Now;
 
-/// Where the time comes from.
+/// A source of wall-clock and monotonic time.
 pub trait Clock: Send + Sync {
-    /// What time it is.
+    /// Returns the current wall-clock and monotonic time.
     fn now(&self) -> Now;
 }
 
-/// The system's clock.
+/// A [`Clock`] backed by the operating system.
 pub struct SystemClock {
     started: Instant,
 }
 
 impl SystemClock {
-    /// A clock whose monotonic time begins at this call.
+    /// Creates a clock whose monotonic time starts at zero.
     #[allow(clippy::disallowed_methods)]
     pub fn new() -> Self {
         SystemClock { started: Instant::now() }
@@ -48,32 +48,32 @@ impl Clock for SystemClock {
     }
 }
 
-/// Measures how long something takes. It is finer than a [`Clock`], whose milliseconds are enough
-/// for the protocol. Copies measure from the same moment.
+/// Measures elapsed time with nanosecond resolution, finer than the milliseconds of a [`Clock`].
+/// Copies share the start time.
 #[derive(Clone, Copy, Debug)]
 pub struct Stopwatch {
     started: Instant,
 }
 
 impl Stopwatch {
-    /// A stopwatch that starts at this call.
+    /// Starts a new stopwatch.
     #[allow(clippy::disallowed_methods)]
     pub fn start() -> Self {
         Stopwatch { started: Instant::now() }
     }
 
-    /// How long ago it was started, in milliseconds.
+    /// Returns the elapsed time in milliseconds.
     pub fn elapsed_ms(&self) -> u64 {
         self.elapsed_ns() / 1_000_000
     }
 
-    /// How long ago it was started, in nanoseconds.
+    /// Returns the elapsed time in nanoseconds.
     pub fn elapsed_ns(&self) -> u64 {
         u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 }
 
-/// A clock that stands still until a test moves it.
+/// A test clock that only advances explicitly.
 #[derive(Clone, Default)]
 pub struct ManualClock {
     wall_us: Arc<AtomicU64>,
@@ -81,7 +81,7 @@ pub struct ManualClock {
 }
 
 impl ManualClock {
-    /// Moves both times on.
+    /// Advances both the wall-clock and the monotonic time.
     pub fn advance_ms(&self, by_ms: u64) {
         self.wall_us.fetch_add(by_ms * 1000, Ordering::SeqCst);
         self.monotonic_ms.fetch_add(by_ms, Ordering::SeqCst);
@@ -97,27 +97,28 @@ impl Clock for ManualClock {
     }
 }
 
-/// Random numbers from a seed. The generator is ChaCha12, so that epochs and ids do not collide and
-/// a run can be repeated.
+/// A seedable random number generator. It uses ChaCha12, so random epochs and ids do not collide
+/// and seeded runs are reproducible.
 pub struct Dice(StdRng);
 
 impl Dice {
-    /// Dice that give the same numbers for the same seed.
+    /// Creates a deterministic generator from `seed`.
     pub fn from_seed(seed: u64) -> Self {
         Dice(StdRng::seed_from_u64(seed))
     }
 
-    /// Dice that are seeded from the system's entropy.
+    /// Creates a generator seeded from OS entropy.
     pub fn from_system() -> Self {
         Dice(StdRng::try_from_rng(&mut rand::rngs::SysRng).expect("the system has entropy"))
     }
 
-    /// The next number.
+    /// Returns a random `u64`.
     pub fn next_u64(&mut self) -> u64 {
         self.0.next_u64()
     }
 
-    /// `N` random bytes. They are fit for secrets when the dice come from [`Dice::from_system`].
+    /// Returns `N` random bytes. They are suitable for secrets if the generator was created by
+    /// [`SeededRng::from_system`].
     pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
         let mut bytes = [0; N];
         self.0.fill_bytes(&mut bytes);

@@ -1,15 +1,14 @@
-//! Opens database files beside SQLite. Only this module may do so.
+//! Opens database files without breaking SQLite's file locks. All direct access to those files must
+//! use this module.
 //!
-//! A process that closes any descriptor of a file gives up all its locks on the file, whichever
-//! descriptor it took them by (POSIX, `fcntl`). SQLite takes care of that for its own descriptors
-//! and cannot for others. Once the locks are gone, the next program that opens the database takes
-//! itself for the only user, and deletes the write-ahead log when it ends: what is committed from
-//! then on goes into a file without a name.
+//! Closing any descriptor of a file releases all of the process's POSIX (`fcntl`) locks on that
+//! file. SQLite works around this only for its own descriptors. If the locks are lost, the next
+//! process to open the database assumes that it is the only user and deletes the WAL on exit, so
+//! later commits go to an unlinked file.
 //!
-//! Promises: a file has one descriptor here, however often it is opened, and the descriptor is
-//! closed with the last [`Held`] of the file. A caller that keeps a `Held` from before it opens a
-//! connection until after it has closed it therefore takes no lock from that connection, nor from
-//! any other connection that is guarded in this way.
+//! Guarantees: this module keeps one descriptor per file, and closes it when the file's last
+//! [`SharedFile`] is dropped. If every SQLite connection is outlived by a `SharedFile` opened
+//! before it, no connection loses its locks.
 
 use std::collections::BTreeMap;
 use std::fs::{File, Metadata, OpenOptions};
@@ -19,10 +18,10 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// Identifies a file whatever its name: the device and the inode number.
+/// The device and inode numbers, which identify a file regardless of its path.
 type Id = (u64, u64);
 
-/// The files that are open. Files are opened and closed while this is locked.
+/// The process's shared descriptors. Files are only opened and closed under this lock.
 static OPEN: Mutex<BTreeMap<Id, Arc<File>>> = Mutex::new(BTreeMap::new());
 
 fn open_files() -> MutexGuard<'static, BTreeMap<Id, Arc<File>>> {
@@ -33,12 +32,12 @@ fn id(found: &Metadata) -> Id {
     (found.dev(), found.ino())
 }
 
-/// This process's descriptor of a file, for reading and syncing. All holders share its position, so
-/// read with `read_at`.
+/// A reference-counted, process-wide descriptor for reading and fsyncing a file. The file offset is
+/// shared, so read with `read_at`.
 #[derive(Clone)]
 pub struct Held {
     id: Id,
-    /// Present until the drop.
+    /// Always `Some`, except during `drop`.
     file: Option<Arc<File>>,
 }
 
@@ -46,14 +45,15 @@ impl Held {
     /// Opens an existing file.
     pub fn open(path: &Path) -> io::Result<Self> {
         let mut open = open_files();
-        // A second descriptor would have to be closed again, and that would drop the locks.
+        // Reuse the existing descriptor, because closing a second one would release the file's
+        // locks.
         if let Some(file) = open.get(&id(&std::fs::metadata(path)?)) {
             return Ok(Held::of(id(&file.metadata()?), file));
         }
         let file = Arc::new(File::open(path)?);
         let id = id(&file.metadata()?);
-        // Another file may have taken the name meanwhile, and be open here already. Then there are
-        // two descriptors, and this one is never closed.
+        // The path may have been replaced concurrently by a file that is already open. Leak the
+        // duplicate descriptor, because closing it would release the locks.
         let file = match open.get(&id) {
             Some(there) => {
                 std::mem::forget(file);
@@ -64,7 +64,7 @@ impl Held {
         Ok(Held::of(id, file))
     }
 
-    /// Opens a file, and makes an empty one where there is none.
+    /// Opens a file, creating an empty one if it does not exist.
     pub fn open_or_make(path: &Path, mode: u32) -> io::Result<Self> {
         match Held::open(path) {
             Err(error) if error.kind() == ErrorKind::NotFound => {}
@@ -73,7 +73,7 @@ impl Held {
         let mut options = OpenOptions::new();
         let made = options.write(true).create_new(true).mode(mode).open(path);
         match made {
-            // A new file has no locks, so that closing this descriptor takes none away.
+            // A new file has no locks yet, so it is safe to close this descriptor.
             Ok(_) => Held::open(path),
             Err(error) if error.kind() == ErrorKind::AlreadyExists => Held::open(path),
             Err(error) => Err(error),
@@ -104,7 +104,7 @@ impl Drop for Held {
     }
 }
 
-/// Syncs a folder, so that files made, renamed or deleted in it stay so after a crash.
+/// Fsyncs a directory, so that file creations, renames and deletions in it survive a crash.
 pub fn sync_folder(folder: &Path) -> io::Result<()> {
     File::open(folder)?.sync_all()
 }

@@ -1,5 +1,5 @@
-//! Small things that every crate may use: time and random numbers, log lines, texts as people save
-//! them, and the cluster's secret.
+//! Utilities shared by all crates: clocks and random numbers, logging, shared file descriptors,
+//! text decoding, the cluster secret and request signing.
 
 pub mod clock;
 pub mod held;

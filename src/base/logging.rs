@@ -1,10 +1,10 @@
-//! The log that a node writes to standard error.
+//! Non-blocking logging to stderr, as text or JSON lines.
 //!
-//! Promises: lines for people, or one JSON object a line; colours only on a terminal; standard
-//! output is left to answers. The filter decides which lines are kept, in the language of
-//! `tracing-subscriber` (`info`, `warn,kinfold::node=debug`). No thread waits for the program that
-//! reads the log: lines that it does not read are dropped and counted ([`dropped_lines`]), see
-//! `lines.rs`.
+//! Filters use the `tracing-subscriber` syntax (`info`, `warn,kinfold::node=debug`). Colours are
+//! used only on a terminal, and stdout is reserved for command output.
+//!
+//! Guarantees: logging never blocks on the process that reads stderr. Lines that it does not
+//! consume are dropped and counted ([`dropped_lines`]).
 
 mod lines;
 
@@ -19,28 +19,28 @@ use tracing_subscriber::EnvFilter;
 
 use self::lines::Lines;
 
-/// How long a process that ends waits for its last lines to be read.
+/// How long an exiting process waits for queued log lines to be written.
 const LAST_WORDS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// The lines of this process, once it has a log.
+/// The global log queue, set by [`init`].
 static LINES: OnceLock<Arc<Lines>> = OnceLock::new();
 
-/// Gives the process's log another filter.
+/// A callback that replaces the active log filter.
 type Refilter = Box<dyn Fn(EnvFilter) -> Result<(), LoggingError> + Send + Sync>;
 
 static REFILTER: OnceLock<Refilter> = OnceLock::new();
 
-/// How log lines are written.
+/// The log output format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, clap::ValueEnum)]
 pub enum LogFormat {
-    /// Lines for people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Why the log cannot be set up.
+/// An error initializing or reconfiguring logging.
 #[derive(Debug, thiserror::Error)]
 pub enum LoggingError {
     #[error(
@@ -55,7 +55,7 @@ pub enum LoggingError {
     NoThread(io::Error),
 }
 
-/// One event on its way into the queue: the subscriber writes each in one piece.
+/// Adapts the log queue to `io::Write`. The subscriber writes each event in a single call.
 struct Line(Arc<Lines>);
 
 impl Write for Line {
@@ -79,7 +79,7 @@ fn dropped_as_json(lines: u64) -> String {
     format!("{line}\n")
 }
 
-/// The crates whose log lines a filter can tell apart.
+/// The workspace crates that a log filter can select as `kinfold::<name>`.
 const ROOMS: &[&str] = &[
     "api",
     "base",
@@ -93,17 +93,16 @@ const ROOMS: &[&str] = &[
     "transport",
 ];
 
-/// Puts the names of crates into a filter, which names every part of the program as
-/// `kinfold::node`.
+/// Rewrites filter targets such as `kinfold::node` to the real crate name, `kinfold_node`.
 fn with_crates(filter: &str) -> String {
     ROOMS.iter().fold(filter.to_owned(), |filter, room| {
         filter.replace(&format!("kinfold::{room}"), &format!("kinfold_{room}"))
     })
 }
 
-/// Checks one directive of a filter. A single word has to be a level; for any other word the error
-/// is the directive that was perhaps meant. The library would take such a word for a part of the
-/// program, and log nothing of the rest, errors included.
+/// Validates one filter directive. A bare word must be a log level; otherwise the error is the
+/// directive to use instead. `tracing-subscriber` would treat an unknown word as a target and
+/// suppress all other output, including errors.
 fn directive(said: &str) -> Result<&str, &'static str> {
     const LEVELS: [&str; 6] = ["error", "warn", "info", "debug", "trace", "off"];
     let word = said.trim();
@@ -121,7 +120,7 @@ fn with_levels(filter: &str) -> String {
     meant.collect::<Vec<_>>().join(",")
 }
 
-/// A warning about a filter that is accepted but looks like a mistake.
+/// Returns a warning if the filter contains an unknown log level, and `None` otherwise.
 pub fn mistake(filter: &str) -> Option<String> {
     let word = filter.split(',').find(|said| directive(said).is_err())?;
     Some(format!(
@@ -136,12 +135,12 @@ fn parse(filter: &str) -> Result<EnvFilter, LoggingError> {
     parsed.map_err(|source| LoggingError::BadFilter { filter: filter.to_owned(), source })
 }
 
-/// Whether this is a filter.
+/// Checks that `filter` is a valid log filter.
 pub fn check(filter: &str) -> Result<(), LoggingError> {
     parse(filter).map(drop)
 }
 
-/// Gives the process's log another filter.
+/// Replaces the active log filter.
 pub fn refilter(filter: &str) -> Result<(), LoggingError> {
     let parsed = parse(filter)?;
     match REFILTER.get() {
@@ -150,11 +149,11 @@ pub fn refilter(filter: &str) -> Result<(), LoggingError> {
     }
 }
 
-/// Sets up the process's log. Call it once.
+/// Initializes logging for the process. Fails if called twice.
 pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     let env_filter = parse(filter)?;
-    // The log writes to a descriptor of its own. The standard library's handle is locked during a
-    // write, and a reader that hangs would block every other thread that uses it.
+    // Duplicate the stderr descriptor. The standard library locks its handle during a write, so a
+    // stalled log consumer would block every other thread that uses it.
     let errors = io::stderr().as_fd().try_clone_to_owned();
     let tell_dropped = match format {
         LogFormat::Text => dropped_as_text,
@@ -193,8 +192,8 @@ pub fn init(filter: &str, format: LogFormat) -> Result<(), LoggingError> {
     if LINES.set(lines).is_err() {
         return Err(LoggingError::AlreadySet);
     }
-    // The usual hook writes to standard error itself, and would wait for a reader that hangs. Tests
-    // keep the usual hook.
+    // The default panic hook writes directly to stderr and would block on a stalled log consumer.
+    // Tests keep the default hook.
     if cfg!(not(test)) {
         std::panic::set_hook(Box::new(log_panic));
     }
@@ -207,14 +206,13 @@ fn log_panic(panic: &PanicHookInfo<'_>) {
     tracing::error!(thread = thread.name().unwrap_or("?"), %backtrace, "{panic}");
 }
 
-/// How many lines of this process's log were dropped because its reader did not take them.
+/// Returns the number of log lines dropped because stderr was blocked or closed.
 pub fn dropped_lines() -> u64 {
     LINES.get().map_or(0, |lines| lines.dropped())
 }
 
-/// Writes a line to standard error that is no event of the log: an error of the command line, or
-/// why the process ends. A process with a log waits only a moment for its reader; a process without
-/// one waits as long as the write takes.
+/// Writes a plain line to stderr, such as a CLI error or an exit reason. If logging is initialized,
+/// the wait is bounded by a short timeout; otherwise the write blocks.
 pub fn say(line: &str) {
     let line = format!("{line}\n");
     match LINES.get() {
@@ -222,12 +220,12 @@ pub fn say(line: &str) {
             lines.put(line.as_bytes());
             lines.flush(LAST_WORDS_PATIENCE);
         }
-        // When this fails, there is no other place to report it.
+        // A failure to write to stderr cannot be reported anywhere.
         None => drop(io::stderr().write_all(line.as_bytes())),
     }
 }
 
-/// Waits a moment for the log to be written. Called by processes that are about to end.
+/// Waits briefly for queued log lines to be written. Call this before the process exits.
 pub fn flush() {
     if let Some(lines) = LINES.get() {
         lines.flush(LAST_WORDS_PATIENCE);

@@ -1,10 +1,12 @@
-//! The cluster's secret. Nodes prove to each other that they hold it, and it signs the request for
-//! the first key.
+//! The shared cluster secret, used for peer authentication and to sign the request for the first
+//! access key.
 //!
-//! A file holds it, 32 random bytes in base64 on a line. While the secret is being exchanged the
-//! file has several lines, and any of them is accepted. Promises: the secret leaves the process in
-//! no text, only as HMAC-SHA-256 (RFC 2104) over what is said, each part with its length; a file
-//! that other users of the machine may read is refused.
+//! The secret file holds 32 random bytes in base64 on one line. During a rotation it has several
+//! lines, and all of them are accepted.
+//!
+//! Guarantees: the secret is never sent or logged; only an HMAC-SHA-256 (RFC 2104) over
+//! length-prefixed message parts leaves the process. A secret file that other users can read is
+//! rejected.
 
 use std::fmt;
 use std::io;
@@ -21,19 +23,20 @@ use sha2::{Digest, Sha256};
 
 use crate::text;
 
-/// The most lines: the old secret, the new one, and those of an exchange that was not finished.
+/// Maximum number of secrets in the file: the old one, the new one, and leftovers from an
+/// unfinished rotation.
 pub const MAX_LINES: usize = 4;
-/// How long a proof is, in bytes.
+/// The length of an HMAC-SHA-256 signature.
 pub const PROOF_BYTES: usize = 32;
-/// The largest file that is read, in bytes: four lines, and room for remarks.
+/// Maximum size of the secret file, enough for four secrets and comments.
 const MAX_FILE_BYTES: u64 = 16 << 10;
-/// Base64 as `openssl rand -base64 32` writes it, and without its padding.
+/// Standard base64, as written by `openssl rand -base64 32`. Padding is optional when decoding.
 const BASE64: GeneralPurpose = GeneralPurpose::new(
     &STANDARD,
     GeneralPurposeConfig::new().with_decode_padding_mode(DecodePaddingMode::Indifferent),
 );
 
-/// Why a file holds no secret that can be used.
+/// An error loading the cluster secret file.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
     #[error("the secret {} cannot be read: {reason}{}", path.display(), who_may(reason))]
@@ -56,11 +59,11 @@ pub enum SecretError {
     TooMany { path: PathBuf },
 }
 
-/// Advice for a file that an orchestrator mounts: it belongs to root and cannot be changed.
+/// Advice for a secret file mounted by an orchestrator, which is owned by root and read-only.
 const MOUNTED: &str = "; or mount it with mode 0440 and the group of the node's user, in Kubernetes by \
                        defaultMode and fsGroup";
 
-/// What to do about a file that this process is not allowed to read.
+/// Returns advice on file ownership for a permission error, and an empty string for other errors.
 fn who_may(reason: &io::Error) -> &'static str {
     match reason.kind() {
         io::ErrorKind::PermissionDenied => {
@@ -70,7 +73,7 @@ fn who_may(reason: &io::Error) -> &'static str {
     }
 }
 
-/// The secrets that a file holds. The first is used where one has to be chosen.
+/// The cluster secrets, in file order. The first is used when only one can be.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<[u8; 32]>);
 
@@ -81,12 +84,12 @@ impl fmt::Debug for Secrets {
 }
 
 impl Secrets {
-    /// A single secret made of these bytes.
+    /// Creates a set with a single secret.
     pub fn one(bytes: [u8; 32]) -> Self {
         Secrets(vec![bytes])
     }
 
-    /// The first secret as a line of a file.
+    /// Encodes the first secret as a line of the secret file.
     pub fn line(&self) -> String {
         BASE64.encode(self.0[0])
     }
@@ -95,8 +98,8 @@ impl Secrets {
     pub fn read(path: &Path) -> Result<Self, SecretError> {
         let unreadable = |reason| SecretError::Unreadable { path: path.to_owned(), reason };
         let found = std::fs::metadata(path).map_err(unreadable)?;
-        // A file that root shares with a group is meant to be read by that group: Kubernetes and
-        // systemd hand out secrets in this way.
+        // Allow group access to a root-owned file, because Kubernetes and systemd provide secrets
+        // that way.
         let is_of_root = found.uid() == 0;
         let others = if is_of_root { 0o007 } else { 0o077 };
         if found.mode() & others != 0 {
@@ -128,8 +131,8 @@ impl Secrets {
         }
     }
 
-    /// Numbers by which secrets can be compared without revealing them, in the order of the lines;
-    /// 0 where there is no line.
+    /// Returns a 32-bit fingerprint of each secret, in file order, for comparing secrets without
+    /// revealing them. Unused slots are 0.
     pub fn marks(&self) -> [u32; MAX_LINES] {
         let mut marks = [0; MAX_LINES];
         for (mark, secret) in marks.iter_mut().zip(&self.0) {
@@ -142,13 +145,13 @@ impl Secrets {
         marks
     }
 
-    /// The marks as hexadecimal text for people.
+    /// Returns the secrets' fingerprints in hexadecimal, for display.
     pub fn fingerprints(&self) -> Vec<String> {
         let marks = self.marks().into_iter().take(self.0.len());
         marks.map(|mark| format!("{mark:08x}")).collect()
     }
 
-    /// Proofs that a holder of the secrets said these parts: one for each secret, in their order.
+    /// Computes an HMAC over `parts` with each secret, in file order.
     pub fn prove(&self, parts: &[&[u8]]) -> Vec<[u8; PROOF_BYTES]> {
         let proofs = self.0.iter().map(|secret| {
             let proof = mac(secret, parts).finalize().into_bytes();
@@ -157,13 +160,13 @@ impl Secrets {
         proofs.collect()
     }
 
-    /// Whether the proof was made with one of these secrets over these parts.
+    /// Returns true if `signature` is a valid HMAC over `parts` for any of the secrets.
     pub fn are_proven(&self, parts: &[&[u8]], proof: &[u8]) -> bool {
         self.proving(parts, &[proof]).is_some()
     }
 
-    /// The first secret with which one of the proofs was made over these parts. The check takes the
-    /// same time wherever a proof is wrong.
+    /// Returns the first secret for which one of `signatures` is a valid HMAC over `parts`, or
+    /// `None` if there is none. Each comparison is constant-time.
     pub fn proving(&self, parts: &[&[u8]], proofs: &[impl AsRef<[u8]>]) -> Option<Secrets> {
         let is_proven = |secret: &&[u8; 32]| {
             let proven = |proof: &[u8]| mac(secret, parts).verify_slice(proof).is_ok();
@@ -173,7 +176,7 @@ impl Secrets {
         found.map(|secret| Secrets(vec![*secret]))
     }
 
-    /// Whether these secrets include all the others.
+    /// Returns true if this set contains every secret in `others`.
     pub fn hold(&self, others: &Secrets) -> bool {
         others.0.iter().all(|secret| self.0.contains(secret))
     }
@@ -182,29 +185,30 @@ impl Secrets {
 fn mac(secret: &[u8; 32], parts: &[&[u8]]) -> Hmac<Sha256> {
     let mut mac = Hmac::<Sha256>::new_from_slice(secret).expect("any length will do");
     for part in parts {
-        // Without the lengths, two different lists of parts could give the same bytes.
+        // Prefix each part with its length, so that different lists of parts cannot produce the
+        // same input.
         mac.update(&(part.len() as u64).to_be_bytes());
         mac.update(part);
     }
     mac
 }
 
-/// The secrets that count at present. Clones share them.
+/// The current cluster secrets, replaceable at runtime and shared between clones.
 #[derive(Clone, Debug)]
 pub struct Shared(Arc<RwLock<Arc<Secrets>>>);
 
 impl Shared {
-    /// Begins with these secrets.
+    /// Creates a handle with the initial secrets.
     pub fn new(secrets: Secrets) -> Self {
         Shared(Arc::new(RwLock::new(Arc::new(secrets))))
     }
 
-    /// The secrets that count at present.
+    /// Returns the current secrets.
     pub fn get(&self) -> Arc<Secrets> {
         self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Replaces the secrets. Returns whether the new ones differ.
+    /// Replaces the secrets. Returns false if they are unchanged.
     pub fn replace(&self, secrets: Secrets) -> bool {
         let mut present = self.0.write().unwrap_or_else(PoisonError::into_inner);
         let differ = **present != secrets;
@@ -260,7 +264,7 @@ mod tests {
             let read = Secrets::read(&dir);
             assert_eq!(read.is_ok(), fits, "{mode:o}");
             if let Err(error) = read {
-                // A mounted file belongs to root, and cannot be changed where it is.
+                // A root-owned file may be a read-only mount, so the error suggests a mount mode.
                 let says = error.to_string();
                 assert_eq!(says.contains("mode 0440"), is_root, "{says}");
             }
@@ -268,8 +272,8 @@ mod tests {
         std::fs::remove_file(&dir).expect("mine");
     }
 
-    /// The operator appends the new secret, moves it to the top, and removes the old one: node by
-    /// node, in any order.
+    /// A rotation has three steps: append the new secret, move it to the top, and remove the old
+    /// one. Each step is applied to the nodes in any order.
     #[test]
     fn an_exchange_in_three_rounds_parts_no_two_nodes() {
         let rounds = [&[1][..], &[1, 2], &[2, 1], &[2]].map(secrets);
@@ -292,7 +296,7 @@ mod tests {
         }
         let proof = old.prove(&parts)[0];
         assert!(!new.are_proven(&parts, &proof));
-        // The same letters, divided differently into parts.
+        // The same bytes split into different parts must not verify.
         assert!(!old.are_proven(&[b"a", b"bc"], &proof));
         assert!(!old.are_proven(&parts, &proof[..31]));
     }

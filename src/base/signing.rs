@@ -1,32 +1,35 @@
-//! Requests that are signed with the cluster's secret: a client makes the first key with one.
+//! Signs HTTP requests with the cluster secret. Clients use this to create the first access key.
 //!
-//! Such a request has in `Authorization` the time of signing, a nonce, and an HMAC over both, the
-//! method, the path and the body. Promises: a signature is good for [`MAX_AGE_US`], and only for
-//! the request that it was made for; by the nonce the node recognizes a request that is sent twice.
+//! The `Authorization` header carries a timestamp, a nonce, and an HMAC over both and the method,
+//! path and body.
+//!
+//! Guarantees: a signature is valid for [`MAX_AGE_US`] and only for the signed request. The nonce
+//! lets the node detect replays.
 
 use data_encoding::HEXLOWER;
 use sha2::{Digest, Sha256};
 
 use crate::secret::Secrets;
 
-/// How far the clocks of client and node may be apart, and how long a request may be under way.
+/// Maximum difference between the signing time and the node's clock. Covers clock skew and transit
+/// time.
 pub const MAX_AGE_US: u64 = 300_000_000;
-/// How the value of the header begins.
+/// The prefix of a signed request's `Authorization` header.
 pub const SCHEME: &str = "Kinfold-Secret ";
 
-/// A random number that is used for one request only.
+/// A single-use random value that protects against replays.
 pub type Nonce = [u8; 16];
 
 /// The parts of a request that are signed.
 #[derive(Clone, Copy, Debug)]
 pub struct Signed<'a> {
     pub method: &'a str,
-    /// The path with its query.
+    /// The request path, including the query string.
     pub path: &'a str,
     pub body: &'a [u8],
 }
 
-/// Why a signature is refused.
+/// The reason for rejecting a request signature.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum SignatureError {
     #[error("the signature cannot be read")]
@@ -53,14 +56,14 @@ impl Signed<'_> {
         ])
     }
 
-    /// Signs the request: the value of its `Authorization` header.
+    /// Signs the request and returns the value for its `Authorization` header.
     pub fn sign(&self, secrets: &Secrets, now_us: u64, nonce: &Nonce) -> String {
         let proof = self.proven(now_us, nonce, |parts| secrets.prove(parts)[0]);
         let nonce = HEXLOWER.encode(nonce);
         format!("{SCHEME}{now_us}.{nonce}.{}", HEXLOWER.encode(&proof))
     }
 
-    /// Checks the value of an `Authorization` header, and returns its nonce.
+    /// Verifies the signature in an `Authorization` header and returns its nonce.
     pub fn check(
         &self,
         secrets: &Secrets,

@@ -1,8 +1,8 @@
-//! Texts as people, editors and spreadsheets save them.
+//! Decodes user-supplied text that may have a byte-order mark (BOM) or be UTF-16.
 //!
-//! Promises: a text with a byte-order mark is taken for what the mark says; one that is
-//! UTF-16 without a mark is refused with words that say so, since a guess could be wrong.
-//! What comes out is UTF-8 without a mark, or bytes that are no text at all.
+//! Guarantees: a BOM determines the encoding. UTF-16 without a BOM is rejected with an explicit
+//! error, because a guess could be wrong. The output is UTF-8 without a BOM; input that is not text
+//! is passed through unvalidated.
 
 use std::borrow::Cow;
 
@@ -10,7 +10,7 @@ const UTF8_MARK: &[u8] = b"\xef\xbb\xbf";
 const UTF16_LE_MARK: &[u8] = b"\xff\xfe";
 const UTF16_BE_MARK: &[u8] = b"\xfe\xff";
 
-/// Why a text cannot be read.
+/// A text decoding error.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TextError {
     #[error("the text is UTF-16 without a byte-order mark; save it as UTF-8")]
@@ -25,8 +25,8 @@ pub fn is_marked(bytes: &[u8]) -> bool {
     marks.iter().any(|mark| bytes.starts_with(mark))
 }
 
-/// The text as UTF-8 without its mark. It has to begin with an ASCII character, as JSON and TOML
-/// do.
+/// Converts `text` to UTF-8 and strips its BOM. Detecting UTF-16 without a BOM assumes that the
+/// first character is ASCII, as in JSON and TOML.
 pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
     if let Some(rest) = text.strip_prefix(UTF8_MARK) {
         return Ok(Cow::Borrowed(rest));
@@ -36,7 +36,7 @@ pub fn as_utf8(text: &[u8]) -> Result<Cow<'_, [u8]>, TextError> {
     } else if text.starts_with(UTF16_BE_MARK) {
         u16::from_be_bytes
     } else if matches!(text, [0, _, ..] | [_, 0, ..]) {
-        // An ASCII character has a zero byte only in UTF-16.
+        // A zero in the first two bytes indicates an ASCII character encoded as UTF-16.
         return Err(TextError::Unmarked);
     } else {
         return Ok(Cow::Borrowed(text));

@@ -1,7 +1,7 @@
-//! The requests of an open loop that are due and wait for a free connection.
+//! Queue of open-loop requests that are due but are waiting for a free connection.
 //!
-//! Promises: at most [`MAX_WAITING`] wait; requests that find no room, and those that still wait at
-//! the end, are counted; the connection that has been idle for longest is woken first.
+//! Guarantees: at most [`MAX_BACKLOG`] requests are queued. Requests that overflow the queue, or
+//! are still queued at the end, are counted. The longest-idle connection is woken first.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -12,32 +12,32 @@ use tokio::sync::Semaphore;
 use super::pacing::Schedule;
 use crate::clock::Stopwatch;
 
-/// How many requests may wait for a connection. With more, the time that they wait would say no
-/// more than the number of those that found no room.
+/// Maximum number of queued requests. Beyond this, the count of dropped requests shows overload as
+/// well as queueing delay would.
 pub const MAX_WAITING: usize = 65_536;
-/// The longest sleep of the pacer, so that it notices when it should stop.
+/// Maximum time that the pacer sleeps, so that it notices a stop request promptly.
 const MAX_NAP: Duration = Duration::from_millis(20);
 
-/// Due times, oldest first.
+/// FIFO queue of the scheduled send times of requests that are due.
 pub struct Backlog {
     due_ns: Mutex<VecDeque<u64>>,
-    /// One permit for each due time.
+    /// One permit per queued request.
     waiting: Semaphore,
 }
 
-/// The number of due requests, and of those that were not sent.
+/// Counts of scheduled and unsent requests in an open-loop run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Due {
-    /// How many were due, sent or not.
+    /// Number of requests scheduled, whether or not they were sent.
     pub requests: u64,
-    /// How many found the backlog full.
+    /// Number of requests dropped because the backlog was full.
     pub crowded_out: u64,
-    /// How many still waited at the end.
+    /// Number of requests still queued when the run ended.
     pub left: u64,
 }
 
 impl Backlog {
-    /// An empty one.
+    /// Creates an empty backlog.
     pub fn new() -> Self {
         Backlog { due_ns: Mutex::default(), waiting: Semaphore::new(0) }
     }
@@ -46,7 +46,7 @@ impl Backlog {
         self.due_ns.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Adds these due times; those that find no room are left in `due_ns`.
+    /// Moves send times from `due_ns` to the queue. Those that do not fit remain in `due_ns`.
     fn push(&self, due_ns: &mut VecDeque<u64>) {
         let added = {
             let mut waiting = self.lock();
@@ -58,16 +58,16 @@ impl Backlog {
         self.waiting.add_permits(added);
     }
 
-    /// Waits for the oldest due time; none when the run is over.
+    /// Waits for a request and returns its scheduled send time, or `None` once the run has ended.
     pub async fn take(&self) -> Option<u64> {
         let permit = self.waiting.acquire().await.ok()?;
         permit.forget();
         self.lock().pop_front()
     }
 
-    /// Adds due times as they come, from `begun_ns` until `until_ns` says that the run is over.
-    /// Requests that are due before `from_ns` are not counted. This blocks its thread, since a
-    /// runtime's timers are less precise than the measured times.
+    /// Enqueues requests as they become due, from `start_ns` until the deadline that `until_ns`
+    /// returns. Requests due before `measure_from_ns` are not counted. Blocks the thread, because
+    /// async timers are coarser than the measured latencies.
     pub fn fill(
         &self,
         mut schedule: Schedule,
@@ -109,8 +109,7 @@ mod tests {
     use super::*;
     use crate::bench::pacing::Arrivals;
 
-    /// With no connection to take requests, all of them are counted, and as many wait as there is
-    /// room for.
+    /// Without a consumer, the backlog fills up and the remaining requests are counted as dropped.
     #[test]
     fn what_is_not_sent_is_counted() {
         let backlog = Backlog::new();
@@ -120,7 +119,7 @@ mod tests {
         let due = backlog.fill(schedule, watch, 0, 0, &|| 50_000_000);
         assert_eq!(due.left, MAX_WAITING as u64);
         assert_eq!(due.requests, due.left + due.crowded_out);
-        // The number follows the schedule, however late the thread ran.
+        // The count depends only on the schedule, not on when the pacer thread ran.
         assert_eq!(due.requests, 500_000);
     }
 

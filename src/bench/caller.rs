@@ -1,8 +1,7 @@
-//! One client of a workload: its connection, its items' names and values, and the contexts that it
-//! remembers.
+//! A benchmark client: one connection, plus value generation and a causal context cache.
 //!
-//! Promises: every call ends within the patience with one [`Reply`], whatever happened; a broken
-//! connection is opened again at the next call; the memory does not grow with the number of calls.
+//! Guarantees: every call returns one [`CallResult`] within the timeout. A broken connection is
+//! reopened on the next call. Memory use does not grow with the number of calls.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -21,18 +20,17 @@ use super::names::Names;
 use super::record::Outcome;
 use crate::clock::Dice;
 
-/// How long a client waits after a failed connection, so that it does not ask a node all the time
-/// that is down.
+/// Delay after a failed connection attempt, to avoid hammering a node that is down.
 pub const RECONNECT_PAUSE: Duration = Duration::from_millis(50);
-/// The size of the buffer for paths. A new one is made when it is used up.
+/// Size of the buffer that request paths are split from. It is reallocated when nearly used up.
 const PATH_ROOM_BYTES: usize = 4096;
-/// How many different values there are: versions that conflict must differ in their bytes, and
-/// making a value for each write would cost time.
+/// Number of distinct values. Conflicting writes must differ in content, but generating a value per
+/// write would be too slow.
 const VALUES: usize = 65_536;
 const OCTETS: HeaderValue = HeaderValue::from_static("application/octet-stream");
 const JSON: HeaderValue = HeaderValue::from_static("application/json");
 
-/// Values to write, of one length: slices of the same random bytes.
+/// Fixed-length values to write, as overlapping slices of one random buffer.
 #[derive(Clone, Debug)]
 pub struct Values {
     noise: Bytes,
@@ -40,7 +38,7 @@ pub struct Values {
 }
 
 impl Values {
-    /// Values of this length.
+    /// Creates a pool of random values of `length_bytes` each.
     pub fn new(length_bytes: usize, seed: u64) -> Self {
         let mut dice = Dice::from_seed(seed);
         let noise = std::iter::repeat_with(|| dice.next_u64().to_le_bytes())
@@ -50,14 +48,14 @@ impl Values {
         Values { noise: Bytes::from(noise), length_bytes }
     }
 
-    /// One of the values, without a copy.
+    /// Returns the `nth` value without copying, wrapping around at the end of the pool.
     fn nth(&self, nth: u64) -> Bytes {
         let from = (nth % VALUES as u64) as usize;
         self.noise.slice(from..from + self.length_bytes)
     }
 }
 
-/// An error with its causes, since errors of HTTP leave out what happened.
+/// Formats an error with its chain of sources, because hyper's top-level errors omit the cause.
 fn with_causes(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
@@ -68,7 +66,7 @@ fn with_causes(error: &dyn std::error::Error) -> String {
     text
 }
 
-/// Why there was no answer.
+/// Reason why a request got no response.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
     #[error("no connection to {authority}: {source}")]
@@ -81,7 +79,7 @@ pub enum CallError {
     Path,
 }
 
-/// The result of a call.
+/// Outcome and response headers of one benchmark request.
 #[derive(Debug)]
 pub struct Reply {
     pub outcome: Outcome,
@@ -133,12 +131,12 @@ impl Reply {
         }
     }
 
-    /// Whether there was not even a connection.
+    /// Returns true if the connection could not be established.
     pub fn is_unconnected(&self) -> bool {
         matches!(self.failure, Some(Failure::NoAnswer(CallError::Connect { .. })))
     }
 
-    /// What went wrong, for people; empty for a success.
+    /// Returns a human-readable error message, or an empty string on success.
     pub fn tell(&self) -> String {
         match &self.failure {
             None => String::new(),
@@ -157,7 +155,7 @@ impl Reply {
     }
 }
 
-/// A client: one connection, to one node.
+/// A benchmark client with one connection to one node.
 pub struct Caller {
     node: Target,
     host: HeaderValue,
@@ -166,14 +164,14 @@ pub struct Caller {
     values: Values,
     patience: Duration,
     connection: Option<Connection>,
-    /// The buffer for paths: each request holds its part of it.
+    /// Buffer that request paths are split from, to avoid an allocation per request.
     paths: BytesMut,
     written: u64,
 }
 
 impl Caller {
-    /// A client that is connected to a node and sends it this key. With different values of
-    /// `first_value`, clients begin with different values.
+    /// Connects to a node. `first_value` is the starting index in the value pool, so that clients
+    /// write different values.
     pub async fn open(
         node: &Target,
         key: Option<HeaderValue>,
@@ -203,7 +201,7 @@ impl Caller {
         self.call(Method::GET, key, None, Bytes::new()).await
     }
 
-    /// Lists items, beginning with this one.
+    /// Scans up to `items` items, starting at `key`.
     pub async fn list(&mut self, key: u64, items: u64) -> Reply {
         self.make_room();
         let written = self.names.write_list(key, items, &mut self.paths);
@@ -213,7 +211,7 @@ impl Caller {
         self.send(request).await
     }
 
-    /// Reads or writes these items in one request.
+    /// Reads or writes the given items in one batch request.
     pub async fn batch(&mut self, keys: impl Iterator<Item = u64>, writes: bool) -> Reply {
         let mut body = BytesMut::from("{\"requests\":[");
         for (at, key) in keys.enumerate() {
@@ -234,12 +232,12 @@ impl Caller {
         self.send(request).await
     }
 
-    /// Asks whether an item exists, and for the length of its value.
+    /// Sends a HEAD request to get an item's existence and value length.
     pub async fn look(&mut self, key: u64) -> Reply {
         self.call(Method::HEAD, key, None, Bytes::new()).await
     }
 
-    /// Writes an item, and replaces the versions in `context`.
+    /// Writes an item, superseding the versions that the causal `context` covers.
     pub async fn write(&mut self, key: u64, context: Option<HeaderValue>) -> Reply {
         self.written = self.written.wrapping_add(1);
         let value = self.values.nth(self.written);
@@ -269,7 +267,8 @@ impl Caller {
                 Reply::none(error)
             }
             Err(_) => {
-                // The late answer must not be taken for that of the next request.
+                // Drop the connection, so that a late response is not mistaken for the next
+                // request's.
                 self.connection = None;
                 Reply::none(CallError::TimedOut {
                     authority: self.node.address().to_owned(),
@@ -335,8 +334,8 @@ impl Caller {
                     self.connection = Some(connection);
                     return Ok(answer);
                 }
-                // A node closes a connection after a refusal without reading the body, and one that
-                // was idle. Nothing of this request was sent, so the node did not fail.
+                // Nodes close idle connections, and connections whose request they rejected without
+                // reading the body. This request was never sent, so retry it on a new connection.
                 Err(Failed { unsent: Some(unsent), .. }) if !is_fresh => request = *unsent,
                 Err(Failed { source, .. }) => {
                     return Err(CallError::Broken {
@@ -356,15 +355,15 @@ impl Caller {
     }
 }
 
-/// The contexts of the items that a client wrote or read last. There is a fixed number of slots,
-/// each for one key, and a key replaces another one in its slot.
+/// Direct-mapped cache of the causal contexts of recently accessed items. A key evicts any other
+/// key in its slot.
 #[derive(Debug, Default)]
 pub struct Contexts {
     slots: Vec<Option<(u64, HeaderValue)>>,
 }
 
 impl Contexts {
-    /// Contexts with this many slots.
+    /// Creates a cache with the given number of slots.
     pub fn with_slots(slots: usize) -> Self {
         Contexts { slots: vec![None; slots] }
     }
@@ -375,22 +374,22 @@ impl Contexts {
         self.slots.get_mut(place as usize)
     }
 
-    /// The context in the last answer for this key.
+    /// Returns the cached causal context of `key`, if any.
     pub fn get(&mut self, key: u64) -> Option<HeaderValue> {
         let kept = self.slot(key)?.as_ref();
         kept.filter(|(of, _)| *of == key).map(|(_, context)| context.clone())
     }
 
-    /// Keeps a context.
+    /// Caches the causal context of `key`.
     pub fn remember(&mut self, key: u64, context: &HeaderValue) {
         if let Some(slot) = self.slot(key) {
-            // This is a copy, since the original would keep the whole answer in memory.
+            // Copy the header value, because the original would pin the whole response buffer.
             let copy = HeaderValue::from_bytes(context.as_bytes());
             *slot = copy.ok().map(|context| (key, context));
         }
     }
 
-    /// Forgets the context of a key.
+    /// Removes the cached causal context of `key`.
     pub fn forget(&mut self, key: u64) {
         if let Some(slot) = self.slot(key)
             && slot.as_ref().is_some_and(|(of, _)| *of == key)

@@ -1,9 +1,8 @@
-//! One kept connection to a node.
+//! A persistent HTTP/1.1 connection to a node.
 //!
-//! Promises: one request at a time, in the caller's own task (no task is spawned, and no work is
-//! handed to another one); answers are read to their end, and at most [`MAX_KEPT_BYTES`] of each
-//! are kept. This is simpler than [`kinfold_client`] on purpose: the client shares a machine with
-//! the nodes that it loads.
+//! The connection handles one request at a time, entirely in the caller's task. Responses are read
+//! completely, but at most [`MAX_ERROR_BODY_BYTES`] are retained. It is deliberately lighter than
+//! [`kinfold_client`], because the load generator may share a machine with the nodes.
 
 use std::future::poll_fn;
 use std::io;
@@ -20,25 +19,26 @@ use kinfold_client::headers::CONTEXT;
 use kinfold_client::{CONNECT_TIMEOUT, Target};
 use kinfold_net::Stream;
 
-/// How much of the body of a refusal is kept: problem documents are smaller.
+/// Maximum number of bytes retained from an error response. Problem documents are smaller than
+/// this.
 const MAX_KEPT_BYTES: usize = 4096;
 
-/// What a node answered.
+/// The parts of an HTTP response that the benchmark needs.
 #[derive(Debug)]
 pub struct Answer {
     pub status: StatusCode,
     pub context: Option<HeaderValue>,
-    /// The length of the value, or the length that it would have after a HEAD.
+    /// The `Content-Length` header, which is also set in responses to HEAD.
     pub length_bytes: Option<u64>,
     pub retry_after_s: Option<u64>,
-    /// The beginning of the body, if it says why the request was refused.
+    /// Start of the body of a 4xx or 5xx response. Empty otherwise.
     pub refusal: Vec<u8>,
 }
 
-/// A connection that is kept.
+/// A keep-alive HTTP/1.1 connection.
 pub struct Connection {
     sender: SendRequest<Full<Bytes>>,
-    /// Moves the bytes. It is polled together with the exchange that waits for them.
+    /// Drives the socket I/O. Polled together with the pending request instead of in its own task.
     driver: http1::Connection<TokioIo<Stream>, Full<Bytes>>,
     is_over: bool,
 }
@@ -52,13 +52,13 @@ impl Connection {
         Ok(Connection { sender, driver, is_over: false })
     }
 
-    /// Whether the connection can no longer be used.
+    /// Returns true if the connection can no longer be used.
     pub fn is_over(&self) -> bool {
         self.is_over || self.sender.is_closed()
     }
 
-    /// Sends a request and reads its answer. After an error, or if the future is dropped before its
-    /// end, the connection can no longer be used.
+    /// Sends a request and reads the response. The connection is unusable after an error, or if the
+    /// future is cancelled.
     pub async fn exchange(&mut self, request: Request<Full<Bytes>>) -> Result<Answer, Failed> {
         let Connection { sender, driver, is_over } = self;
         let mut asking = pin!(ask(sender, request));
@@ -71,7 +71,8 @@ impl Connection {
                 *is_over = true;
                 ended = Some(result);
             }
-            // If the connection has ended, the caller gets the reason.
+            // If the connection closed while the request is still pending, return the driver's
+            // error.
             match (asking.as_mut().poll(task), ended) {
                 (Poll::Pending, Some(result)) => Poll::Ready(Err(Failed {
                     unsent: None,
@@ -87,10 +88,10 @@ impl Connection {
     }
 }
 
-/// Why an exchange failed.
+/// A transport error during a request.
 #[derive(Debug)]
 pub struct Failed {
-    /// The request, if nothing of it was sent: a node may have closed an idle connection.
+    /// The request, if none of it was sent, for example because the node closed an idle connection.
     pub unsent: Option<Box<Request<Full<Bytes>>>>,
     pub source: io::Error,
 }

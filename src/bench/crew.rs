@@ -1,14 +1,13 @@
-//! Runs connections on threads.
+//! Distributes benchmark connections over worker threads.
 //!
-//! Promises: each thread runs its share of the connections in a runtime of its own, one task for
-//! each connection, so that no task moves between threads; the first failure ends the thread's
-//! other tasks.
+//! Each thread has its own single-threaded runtime with one task per connection, so tasks never
+//! migrate. The first failure on a thread cancels that thread's other tasks.
 
 use tokio::task::JoinSet;
 
 use super::BenchError;
 
-/// Runs `work` for each of these places, on this many threads.
+/// Runs `work` once per connection index, spread over `threads` threads.
 pub fn spawn<Work, Working>(
     threads: usize,
     places: usize,
@@ -41,7 +40,7 @@ where
     crew
 }
 
-/// Waits until all have ended, or one has failed.
+/// Waits until all workers have finished or one has failed.
 pub async fn wait(crew: &mut JoinSet<Result<(), BenchError>>) -> Result<(), BenchError> {
     while let Some(ended) = crew.join_next().await {
         ended??;

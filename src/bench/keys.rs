@@ -1,43 +1,42 @@
-//! Chooses the next key: uniformly, by Zipf's law, or with a preference for the newest.
+//! Key distributions: uniform, Zipfian and latest.
 //!
-//! These are pure functions of numbers. Promises: [`Zipfian`] is the generator of Gray, Sundaresan,
-//! Englert, Baclawski and Weinberger (Quickly Generating Billion-Record Synthetic Databases, SIGMOD
-//! 1994), with the constant, the scrambling and the "latest" of YCSB (Cooper, Silberstein, Tam,
-//! Ramakrishnan and Sears, Benchmarking Cloud Serving Systems with YCSB, SoCC 2010), so that the
-//! figures can be compared with others that were measured with it. Every key is below the number of
-//! items.
+//! [`Zipfian`] is the generator of Gray, Sundaresan, Englert, Baclawski and Weinberger (Quickly
+//! Generating Billion-Record Synthetic Databases, SIGMOD 1994). The skew constant, the scrambling
+//! and the "latest" distribution follow YCSB (Cooper, Silberstein, Tam, Ramakrishnan and Sears,
+//! Benchmarking Cloud Serving Systems with YCSB, SoCC 2010), so that results are comparable. The
+//! generators are deterministic, and every key is less than the item count.
 
 use crate::clock::Dice;
 
-/// How uneven YCSB's popularity is: the exponent of Zipf's law.
+/// The Zipf exponent (skew) that YCSB uses.
 pub const ZIPFIAN_CONSTANT: f64 = 0.99;
-/// From how many ranks YCSB draws before it spreads them over the existing items, so that their
-/// popularity does not depend on how many items there are.
+/// Number of ranks that YCSB samples from before hashing them onto the keys, so that popularity is
+/// independent of the item count.
 const SCRAMBLED_ITEMS: u64 = 10_000_000_000;
-/// The sum that Zipf's law has over [`SCRAMBLED_ITEMS`], as YCSB writes it.
+/// YCSB's precomputed Zipf normalization constant for [`SCRAMBLED_ITEMS`].
 const SCRAMBLED_ZETA: f64 = 26.469_028_201_783_02;
-/// Up to here zeta is summed term by term. Beyond, the Euler-Maclaurin formula is exact to the last
-/// digit, so that a billion items cost as little as a thousand.
+/// Number of zeta terms summed directly. The rest uses the Euler-Maclaurin formula, which is
+/// accurate to `f64` precision there and takes constant time.
 const EXACT_TERMS: u64 = 100_000;
-/// How many random bits a fraction has.
+/// Number of significand bits in an `f64`.
 const FRACTION_BITS: u32 = 53;
 
-/// A random fraction from 0 to 1, the latter excluded.
+/// Returns a uniform random number in `[0, 1)`.
 pub fn fraction(dice: &mut Dice) -> f64 {
     (dice.next_u64() >> (u64::BITS - FRACTION_BITS)) as f64 / (1_u64 << FRACTION_BITS) as f64
 }
 
-/// A random number below `items`.
+/// Returns a uniform random integer in `0..items`.
 ///
 /// # Panics
 ///
-/// When `items` is zero.
+/// Panics if `items` is zero.
 pub fn below(items: u64, dice: &mut Dice) -> u64 {
     assert!(items > 0, "there is something to choose from");
     ((u128::from(dice.next_u64()) * u128::from(items)) >> u64::BITS) as u64
 }
 
-/// The sum of `1 / i^θ` over all `i` after `from` up to `to`.
+/// Returns the sum of `1 / i^θ` for `from < i <= to`.
 fn zeta(from: u64, to: u64) -> f64 {
     let theta = ZIPFIAN_CONSTANT;
     let exact_to = to.min(from.max(EXACT_TERMS));
@@ -51,8 +50,8 @@ fn zeta(from: u64, to: u64) -> f64 {
     sum
 }
 
-/// Ranks by Zipf's law: rank `k` (the first is 0) comes with a probability
-/// proportional to `1 / (k + 1)^0.99`.
+/// Zipfian rank generator: the zero-based rank `k` has a probability proportional to `1 / (k +
+/// 1)^0.99`.
 #[derive(Clone, Debug)]
 pub struct Zipfian {
     items: u64,
@@ -61,11 +60,11 @@ pub struct Zipfian {
 }
 
 impl Zipfian {
-    /// Ranks for this many items.
+    /// Creates a generator for the ranks `0..items`.
     ///
     /// # Panics
     ///
-    /// When `items` is zero.
+    /// Panics if `items` is zero.
     pub fn new(items: u64) -> Self {
         assert!(items > 0, "there is something to rank");
         Self::with_zeta(items, zeta(0, items))
@@ -77,14 +76,14 @@ impl Zipfian {
         Zipfian { items, zeta: sum, eta }
     }
 
-    /// Adds items that have come since. Their number never falls.
+    /// Extends the distribution to `items` ranks. Never shrinks it.
     pub fn grow(&mut self, items: u64) {
         if items > self.items {
             *self = Self::with_zeta(items, self.zeta + zeta(self.items, items));
         }
     }
 
-    /// The rank at this fraction.
+    /// Maps a uniform value in `[0, 1)` to a rank (approximate inverse CDF).
     fn rank(&self, fraction: f64) -> u64 {
         let scaled = fraction * self.zeta;
         if scaled < 1.0 || self.items == 1 {
@@ -97,14 +96,14 @@ impl Zipfian {
         ((self.items as f64 * spread) as u64).min(self.items - 1)
     }
 
-    /// The next rank.
+    /// Samples a rank.
     pub fn draw(&self, dice: &mut Dice) -> u64 {
         self.rank(fraction(dice))
     }
 }
 
-/// Spreads ranks as YCSB does: FNV-1a over the eight bytes, the low ones first, without the sign,
-/// as in Java.
+/// Hashes a rank as YCSB does: the absolute value of the signed FNV-1a hash of its little-endian
+/// bytes.
 fn scatter(rank: u64) -> u64 {
     let hash = rank.to_le_bytes().iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
         (hash ^ u64::from(*byte)).wrapping_mul(1_099_511_628_211)
@@ -112,19 +111,19 @@ fn scatter(rank: u64) -> u64 {
     hash.cast_signed().unsigned_abs()
 }
 
-/// How popular keys are.
+/// Distribution of requests over keys.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Distribution {
-    /// Some keys are far more popular than others, and spread over all keys.
+    /// A few hot keys, scattered over the key space, get most requests.
     Zipfian,
     /// All keys are equally popular.
     Uniform,
-    /// The newer a key is, the more popular it is.
+    /// Recently inserted keys are the most popular.
     Latest,
 }
 
 impl Distribution {
-    /// The name in flags and reports.
+    /// Returns the name used in flags and reports.
     pub fn name(self) -> &'static str {
         match self {
             Distribution::Zipfian => "zipfian",
@@ -134,23 +133,23 @@ impl Distribution {
     }
 }
 
-/// Draws keys.
+/// Samples keys from a distribution.
 #[derive(Clone, Debug)]
 pub enum Keys {
-    /// Popular keys among those that existed at first.
+    /// Scrambled Zipfian distribution over the initially loaded keys.
     Zipfian { ranks: Zipfian, items: u64 },
-    /// Any key.
+    /// Uniform distribution over all keys.
     Uniform,
-    /// Preferably new keys.
+    /// Zipfian distribution by recency of insertion.
     Latest(Zipfian),
 }
 
 impl Keys {
-    /// Draws from this many items at first.
+    /// Creates a sampler for an initial count of `items`.
     ///
     /// # Panics
     ///
-    /// When `items` is zero.
+    /// Panics if `items` is zero.
     pub fn new(distribution: Distribution, items: u64) -> Self {
         assert!(items > 0, "there is something to choose from");
         match distribution {
@@ -162,16 +161,15 @@ impl Keys {
         }
     }
 
-    /// The next key, out of the `items` that exist at present.
+    /// Samples a key, given the current item count.
     pub fn draw(&mut self, items: u64, dice: &mut Dice) -> u64 {
         match self {
-            // These are only the first items: the popular ones must not change with each new item.
+            // Use the initial item count, so that inserts do not change which keys are hot.
             Keys::Zipfian { ranks, items } => scatter(ranks.draw(dice)) % *items,
             Keys::Uniform => below(items, dice),
             Keys::Latest(ranks) => {
                 ranks.grow(items);
-                // The number of items never falls in practice. If it did, no key beyond the newest
-                // would be drawn.
+                // The item count never decreases in practice, but clamp the rank in case it does.
                 items - 1 - ranks.draw(dice).min(items - 1)
             }
         }
@@ -188,15 +186,15 @@ mod tests {
         let term = |i: u64| (i as f64).powf(-ZIPFIAN_CONSTANT);
         let exact: f64 = (1..=1_000_000).map(term).sum();
         assert!((zeta(0, 1_000_000) - exact).abs() < 1e-9);
-        // The sum can also be made in parts, since new items come one by one.
+        // Partial sums must add up, because `grow` extends zeta incrementally.
         let parts = zeta(0, 10) + zeta(10, 150_000) + zeta(150_000, 1_000_000);
         assert!((parts - exact).abs() < 1e-9, "{parts} is not {exact}");
-        // This is the constant in YCSB's source, computed independently.
+        // Cross-check with the constant in YCSB's source.
         assert!((zeta(0, SCRAMBLED_ITEMS) - SCRAMBLED_ZETA).abs() < 1e-6);
     }
 
-    /// Compares frequencies over many draws with the formula. The generator is exact for the first
-    /// two ranks, and an approximation (the paper's) for the others.
+    /// The generator is exact for the first two ranks and uses the approximation of Gray et al. for
+    /// the rest.
     #[test]
     fn ranks_come_as_often_as_zipf_says() {
         const ITEMS: u64 = 1_000;
@@ -230,7 +228,7 @@ mod tests {
         let mut dice = Dice::from_seed(1);
         let mut counts = vec![0_u32; 10_000];
         for draw in 0..200_000_u64 {
-            // Further items change nothing.
+            // A growing item count must not change the distribution.
             counts[keys.draw(10_000 + draw, &mut dice) as usize] += 1;
         }
         let hottest = (0..counts.len()).max_by_key(|key| counts[*key]).unwrap();
@@ -242,7 +240,7 @@ mod tests {
         assert!((60_000..140_000).contains(&low), "{low} of 200,000 below");
     }
 
-    /// The values come from YCSB's own `Utils.fnvhash64`.
+    /// The expected values come from YCSB's `Utils.fnvhash64`.
     #[test]
     fn scattering_is_that_of_ycsb() {
         assert_eq!(scatter(0), 6_284_781_860_667_377_211);

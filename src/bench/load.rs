@@ -1,8 +1,8 @@
-//! The load phase: writes the items that a workload needs.
+//! The load phase, which writes the items that a workload needs.
 //!
-//! Promises: afterwards the table has every key, with a value of the requested length; items of an
-//! earlier run are found and kept, and no item is written twice blindly, which would make siblings.
-//! Refusals that may pass are repeated, `MAX_TRIES` times.
+//! Guarantees: afterwards every key has a value of the requested length. Items from an earlier run
+//! are reused. No item is overwritten without its causal context, which would create siblings.
+//! Transient failures are retried, for up to `MAX_ATTEMPTS` attempts.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -14,19 +14,18 @@ use super::record::Outcome;
 use super::{BenchError, LoadPlan, crew};
 use crate::clock::Stopwatch;
 
-/// How often a key is tried.
+/// Maximum attempts per key.
 const MAX_TRIES: u32 = 10;
-/// The pause between the first and the second try. It doubles each time, up to [`MAX_PAUSE`].
+/// Delay before the first retry. Doubles with each retry, up to [`MAX_BACKOFF`].
 const FIRST_PAUSE: Duration = Duration::from_millis(50);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
-/// How often the progress is reported.
 const TELL_EVERY: Duration = Duration::from_millis(100);
 
 /// The result of the load phase.
 #[derive(Clone, Copy, Debug)]
 pub struct Loaded {
     pub written: u64,
-    /// Items that existed already.
+    /// Number of items that already existed with the right value length.
     pub kept: u64,
     pub took_s: f64,
 }
@@ -57,7 +56,8 @@ fn names(plan: &LoadPlan) -> Arc<Names> {
     Arc::new(Names::new(&plan.table, plan.has_sort_keys, &plan.query, plan.keys, &plan.run))
 }
 
-/// Whether the first and the last key of the load phase exist: keys are written in order.
+/// Returns true if the table is loaded. Keys are written in order, so only the first and last are
+/// checked.
 pub async fn is_loaded(plan: &LoadPlan) -> Result<bool, BenchError> {
     let mut caller = open(plan, &names(plan), 0).await?;
     for key in [0, plan.keys.saturating_sub(1)] {
@@ -71,7 +71,7 @@ pub async fn is_loaded(plan: &LoadPlan) -> Result<bool, BenchError> {
     Ok(true)
 }
 
-/// Whether the same request may succeed later.
+/// Returns true if the outcome is a transient failure.
 fn passes(outcome: Outcome) -> bool {
     matches!(
         outcome,
@@ -79,12 +79,12 @@ fn passes(outcome: Outcome) -> bool {
     )
 }
 
-/// How long to wait after this many tries.
+/// Returns the exponential backoff after the given number of attempts.
 fn pause(tries: u32) -> Duration {
     MAX_PAUSE.min(FIRST_PAUSE.saturating_mul(1 << (tries - 1).min(8)))
 }
 
-/// Asks for an item, and repeats that while the refusal may pass.
+/// Sends a HEAD request for an item, retrying transient failures.
 async fn look(caller: &mut Caller, key: u64) -> Reply {
     let mut tries = 1;
     loop {
@@ -97,8 +97,8 @@ async fn look(caller: &mut Caller, key: u64) -> Reply {
     }
 }
 
-/// Writes an item unless it exists with the right length. `looks` says whether it may exist
-/// already.
+/// Writes an item unless it exists with the right length. Skips the existence check if `may_exist`
+/// is false.
 async fn ensure(caller: &mut Caller, key: u64, length_bytes: u64, looks: bool) -> Ensured {
     let mut looks = looks;
     let mut tries = 1;
@@ -108,7 +108,7 @@ async fn ensure(caller: &mut Caller, key: u64, length_bytes: u64, looks: bool) -
             let found = look(caller, key).await;
             match found.outcome {
                 Outcome::Ok if found.length_bytes == Some(length_bytes) => return Ensured::Kept,
-                // This is replaced: a value of another length, siblings, or a tombstone.
+                // Use the causal context to replace a wrong-length value, siblings or a tombstone.
                 outcome if outcome.is_answer() => context = found.context,
                 _ => return Ensured::Failed(found),
             }
@@ -117,7 +117,7 @@ async fn ensure(caller: &mut Caller, key: u64, length_bytes: u64, looks: bool) -
         match reply.outcome {
             Outcome::Ok => return Ensured::Written,
             outcome if passes(outcome) && tries < MAX_TRIES => {
-                // The write may have been stored although it failed.
+                // The failed write may still have been stored, so check before retrying.
                 looks = true;
                 tokio::time::sleep(pause(tries)).await;
                 tries += 1;
@@ -133,7 +133,7 @@ enum Ensured {
     Failed(Reply),
 }
 
-/// Writes one key after the other, until other connections have written the rest.
+/// Takes keys from the shared counter and loads them until none are left.
 async fn write(
     caller: &mut Caller,
     plan: &LoadPlan,
@@ -161,8 +161,8 @@ async fn write(
     Ok(())
 }
 
-/// Loads every key. It calls `tell` now and then with the number of keys that are done; `stop` ends
-/// it early, with an error that says how far it came.
+/// Loads all keys, periodically calling `on_progress` with the number completed. If `stop` resolves
+/// first, returns an error with the progress so far.
 pub async fn load(
     plan: &LoadPlan,
     tell: &mut dyn FnMut(u64),
@@ -170,8 +170,7 @@ pub async fn load(
 ) -> Result<Loaded, BenchError> {
     let watch = Stopwatch::start();
     let names = names(plan);
-    // Keys are written in order: if the first one is missing, all are, and the clients need not
-    // look for the others.
+    // Keys are written in order, so if the first is missing, the existence checks can be skipped.
     let looks = match look(&mut open(plan, &names, 0).await?, 0).await {
         reply if reply.outcome == Outcome::Absent => false,
         reply if reply.outcome.is_answer() => true,

@@ -1,17 +1,19 @@
-//! `kinfold bench`: puts load on a cluster and measures it.
+//! `kinfold bench`: a load generator that measures throughput and latency.
 //!
-//! Promises: the requests are seeded and pure ([`workload`], [`keys`], [`pacing`]); every operation
-//! is counted once, by its outcome, and latencies of different outcomes are never mixed
-//! ([`record`]); in an open loop a latency counts from when the request was due, and requests that
-//! could not be sent are reported. Clients remember contexts as real ones do, so that siblings
-//! arise as in practice, and where the operator asks for them.
+//! Guarantees:
+//! - Request generation is deterministic for a given seed ([`workload`], [`keys`], [`pacing`]).
+//! - Each operation is counted once, and each outcome has its own latency histogram ([`recorder`]).
+//! - In an open loop, latency is measured from the scheduled send time, which avoids coordinated
+//!   omission. Requests that could not be sent are reported.
+//! - Clients cache causal contexts as real clients do, so siblings arise only from real races or on
+//!   request.
 //!
-//! Not promised: that the client itself is not the bottleneck. The report has its processor time,
-//! so that a busy client shows.
+//! The load generator itself can be the bottleneck. The report includes its CPU time to make that
+//! visible.
 //!
 //! ```text
 //! load ─┐
-//! run ──┴→ crew → caller → connection        what it measured → report, plot
+//! run ──┴→ workers → client → connection        measurements → report, plot
 //!   └→ workload → keys;  backlog → pacing;  record;  process
 //! ```
 
@@ -41,50 +43,52 @@ pub mod workload;
 
 pub use backlog::{Due, MAX_WAITING};
 
-/// How many contexts all connections together remember: with their keys these take some 60 MB.
+/// Maximum number of causal contexts cached across all connections. With their keys, they take
+/// about 60 MB.
 const MAX_CONTEXTS: usize = 1 << 18;
 
-/// How many requests are sent a second, whether earlier ones are answered or not.
+/// Request rate of an open loop, which sends requests without waiting for earlier responses.
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub struct Rate {
     pub per_second: f64,
     pub arrivals: Arrivals,
 }
 
-/// The settings of a run.
+/// Settings of a benchmark run.
 #[derive(Clone, Debug)]
 pub struct LoadPlan {
-    /// The nodes. Connections are spread over them in turn.
+    /// Nodes to connect to. Connections are assigned round-robin.
     pub servers: Vec<Target>,
-    /// The value of `Authorization` in every request.
+    /// Value of the `Authorization` header of every request.
     pub key: Option<HeaderValue>,
     pub table: String,
     pub has_sort_keys: bool,
-    /// The query of every request for an item: empty, or with its question mark.
+    /// Query string for item requests, either empty or starting with `?`.
     pub query: String,
     pub workload: Workload,
-    /// How many operations a request has.
+    /// Number of operations per request.
     pub batch: u64,
     pub distribution: Distribution,
-    /// How many items exist at first.
+    /// Number of items written by the load phase.
     pub keys: u64,
     pub value_bytes: usize,
     pub connections: usize,
     pub threads: usize,
     pub seconds: Duration,
     pub warmup: Duration,
-    /// None: every connection sends the next request as soon as it has an answer.
+    /// `None` selects a closed loop, in which each connection sends its next request as soon as it
+    /// has a response.
     pub rate: Option<Rate>,
-    /// The share of writes without a context.
+    /// Fraction of writes sent without a causal context, which creates siblings.
     pub conflicts: f64,
-    /// Whether all connections share their contexts, like one client.
+    /// Whether all connections share one causal context cache, like a single client.
     pub shares_contexts: bool,
     pub seed: u64,
-    /// Distinguishes the inserts of this run from those of others.
+    /// Unique id that keeps this run's inserted keys distinct from those of other runs.
     pub run: String,
-    /// How long a request may take.
+    /// Timeout per request.
     pub patience: Duration,
-    /// Processes on this machine whose processor time is reported.
+    /// Local processes whose CPU time is reported.
     pub pids: Vec<u32>,
 }
 
@@ -93,7 +97,7 @@ impl LoadPlan {
         &self.servers[place % self.servers.len()]
     }
 
-    /// How many contexts each client remembers, or all together if they share them.
+    /// Returns the capacity of each causal context cache.
     fn context_slots(&self) -> usize {
         if !self.workload.remembers_contexts() {
             return 0;
@@ -104,7 +108,7 @@ impl LoadPlan {
     }
 }
 
-/// Why there are no figures.
+/// An error that prevents a benchmark from producing results.
 #[derive(Debug, thiserror::Error)]
 pub enum BenchError {
     #[error("{0}; `kinfold dev` starts three nodes to play with, --server names those that run")]

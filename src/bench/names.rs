@@ -1,7 +1,7 @@
-//! The names of a workload's items: in paths, lists and batches.
+//! Formats numeric workload keys as item paths, scan paths and batch requests.
 //!
-//! Promises: later runs find the loaded items again, and inserts of different runs never have the
-//! same name.
+//! Guarantees: loaded items have the same keys in every run, and inserted items have keys unique to
+//! their run.
 
 use std::fmt::Write as _;
 
@@ -10,26 +10,27 @@ use base64::engine::general_purpose::STANDARD;
 use bytes::BytesMut;
 use kinfold_client::path::segment;
 
-/// How many items share a partition key in tables with sort keys.
+/// Number of items that share a partition key in tables with sort keys.
 const ITEMS_PER_KEY: u64 = 1_000;
 
-/// Makes the names of items.
+/// Formats numeric keys as request paths and batch entries.
 #[derive(Debug)]
 pub struct Names {
     table: String,
-    /// The path up to the key.
+    /// The part of an item's path before the key.
     prefix: String,
     has_sort_keys: bool,
-    /// The query of requests for an item: empty, or with its question mark.
+    /// Query string for item requests, either empty or starting with `?`.
     query: String,
-    /// Keys below this are those of the load phase, which later runs find again.
+    /// Number of keys written by the load phase. These keys do not include the run id, so later
+    /// runs reuse them.
     loaded: u64,
-    /// Distinguishes the inserts of this run from those of others.
+    /// Unique id that keeps this run's inserted keys distinct from those of other runs.
     run: String,
 }
 
 impl Names {
-    /// Names in a table. `query` is empty or begins with a question mark.
+    /// Creates a formatter for a table. `query` must be empty or start with `?`.
     pub fn new(table: &str, has_sort_keys: bool, query: &str, loaded: u64, run: &str) -> Self {
         Names {
             table: table.to_owned(),
@@ -50,26 +51,26 @@ impl Names {
         path.write_str(&self.query)
     }
 
-    /// The path of a list that begins with this item.
+    /// Writes the path of a range query for `items` items starting at `key`.
     pub(super) fn write_list(&self, key: u64, items: u64, path: &mut BytesMut) -> std::fmt::Result {
         path.write_str(&self.prefix)?;
         self.write_partition_key(key, path)?;
         let start = key % ITEMS_PER_KEY;
         write!(path, "?start={start:03}&limit={items}")?;
-        // The parameter `w` is only for writes.
+        // The write quorum `w` is not valid on reads.
         for (name, value) in self.parameters().filter(|(name, _)| *name != "w") {
             write!(path, "&{name}={value}")?;
         }
         Ok(())
     }
 
-    /// The parameters in the query.
+    /// Returns the name-value pairs of the query string.
     fn parameters(&self) -> impl Iterator<Item = (&str, &str)> {
         let parts = self.query.trim_start_matches('?').split('&');
         parts.filter_map(|part| part.split_once('='))
     }
 
-    /// The path of a batch.
+    /// Returns the path of the batch endpoint, with the timeout parameter if set.
     pub(super) fn batch_path(&self) -> String {
         let mut timeout = self.parameters().filter(|(name, _)| *name == "timeout_ms");
         match timeout.next() {
@@ -89,7 +90,7 @@ impl Names {
         }
     }
 
-    /// A request of a batch.
+    /// Writes one JSON entry of a batch request: a put if `value` is given, otherwise a get.
     pub(super) fn write_request(
         &self,
         key: u64,

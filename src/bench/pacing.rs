@@ -1,26 +1,26 @@
-//! Decides when requests of an open loop are due.
+//! Computes the send times of an open-loop benchmark.
 //!
-//! This is pure and seeded. Promises: due times never run backwards and do not depend on the
-//! answers; over time there are as many as the rate says. So a store that stalls still gets
-//! requests, and the figures include the time that these wait (Schroeder, Wierman and
-//! Harchol-Balter, Open Versus Closed: A Cautionary Tale, NSDI 2006).
+//! The schedule is deterministic for a given seed, monotonic, independent of the responses, and
+//! matches the requested rate on average. A stalled cluster therefore keeps getting requests, and
+//! their queueing delay is part of the measured latency (Schroeder, Wierman and Harchol-Balter,
+//! Open Versus Closed: A Cautionary Tale, NSDI 2006).
 
 use super::keys::fraction;
 use crate::clock::Dice;
 
 const NS_PER_SECOND: f64 = 1e9;
 
-/// How requests are spread over time.
+/// Arrival process of open-loop requests.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Arrivals {
-    /// Like requests of many independent clients: a Poisson process.
+    /// A Poisson process, which models many independent clients.
     Poisson,
-    /// At equal intervals.
+    /// Requests arrive at fixed intervals.
     Even,
 }
 
 impl Arrivals {
-    /// The name in flags and reports.
+    /// Returns the name used in flags and reports.
     pub fn name(self) -> &'static str {
         match self {
             Arrivals::Poisson => "poisson",
@@ -29,35 +29,35 @@ impl Arrivals {
     }
 }
 
-/// The due times of an open loop.
+/// Generates the send times of an open loop.
 pub struct Schedule {
     arrivals: Arrivals,
     per_second: f64,
     dice: Dice,
-    /// How many due times there have been.
+    /// Number of send times generated so far.
     count: u64,
-    /// The last due time, in seconds.
+    /// The most recent send time, in seconds since the start.
     at_s: f64,
 }
 
 impl Schedule {
-    /// A schedule with this many requests a second.
+    /// Creates a schedule with a mean rate of `per_second` requests per second.
     ///
     /// # Panics
     ///
-    /// When the rate is not above zero.
+    /// Panics if the rate is not positive.
     pub fn new(arrivals: Arrivals, per_second: f64, seed: u64) -> Self {
         assert!(per_second > 0.0, "a rate is above zero");
         Schedule { arrivals, per_second, dice: Dice::from_seed(seed), count: 0, at_s: 0.0 }
     }
 
-    /// When the next request is due, in nanoseconds after the beginning.
+    /// Returns the next send time, in nanoseconds since the start.
     pub fn next_ns(&mut self) -> u64 {
         self.count += 1;
         self.at_s = match self.arrivals {
-            // This is computed from the count, so that rounding errors do not add up.
+            // Compute from the count, so that rounding errors do not accumulate.
             Arrivals::Even => self.count as f64 / self.per_second,
-            // A fraction is below 1, so its complement has a logarithm.
+            // The random fraction is below 1, so the logarithm is finite.
             Arrivals::Poisson => {
                 self.at_s - (1.0 - fraction(&mut self.dice)).ln() / self.per_second
             }
@@ -80,13 +80,13 @@ mod tests {
     fn even_ones_come_like_a_clock() {
         let at_ns = due(Arrivals::Even, 4.0, 1, 4);
         assert_eq!(at_ns, [250_000_000, 500_000_000, 750_000_000, 1_000_000_000]);
-        // A day later the due time is still exact.
+        // The schedule does not drift after a day.
         let mut schedule = Schedule::new(Arrivals::Even, 3.0, 1);
         schedule.count = 3 * 86_400 - 1;
         assert_eq!(schedule.next_ns(), 86_400_000_000_000);
     }
 
-    /// The gaps of a Poisson process have a standard deviation as large as their mean.
+    /// The inter-arrival times of a Poisson process have a standard deviation equal to their mean.
     #[test]
     fn poisson_ones_come_as_they_like() {
         let at_ns = due(Arrivals::Poisson, 1_000.0, 5, 100_000);

@@ -1,10 +1,9 @@
-//! Draws a run as an SVG picture, for reports and for people who prefer pictures.
+//! Renders benchmark results as an SVG chart.
 //!
-//! Promises: it is readable on light and on dark backgrounds, and follows the reader's preference;
-//! every line has its name at its end, and no meaning depends on colours alone; scales of latencies
-//! are logarithmic, and each panel has one scale; its size is bounded, however long the run was.
-//! The SVG is written directly: it is a hundred lines and a few labels, and no crate draws for both
-//! backgrounds.
+//! The chart follows the viewer's light or dark colour scheme. Every line has its own label, so
+//! nothing depends on colour alone. Each panel has one y axis, and latency axes are logarithmic.
+//! The file size is bounded regardless of the run's duration. The SVG is written directly, because
+//! it is simple and no plotting crate supports both colour schemes.
 
 mod axis;
 
@@ -19,28 +18,27 @@ use super::report::grouped;
 use super::run::{Measured, Second};
 use super::workload::Operation;
 
-/// One figure of a second.
+/// Extracts one counter from a one-second sample.
 type Figure = fn(&Second) -> u64;
 
 const WIDTH: f64 = 960.0;
 const LEFT: f64 = 76.0;
-/// The space on the right of the panels, for the names of lines.
+/// Space to the right of the panels, for line labels.
 const RIGHT: f64 = 160.0;
 const HEAD: f64 = 84.0;
-/// From the bottom of one panel to the top of the next.
+/// Vertical space between panels.
 const GAP: f64 = 76.0;
 const HEIGHTS: [f64; 3] = [250.0, 120.0, 150.0];
-/// The least distance between the names of lines.
+/// Minimum vertical distance between line labels.
 const NAME_HEIGHT: f64 = 15.0;
-/// How many points a line may have; with more seconds, several are drawn as one point.
+/// Maximum number of points per line. Longer runs are downsampled.
 const MAX_POINTS: usize = 400;
-/// How many points a curve has for each tenfold rarer request.
+/// Number of points per decade of the percentile axis.
 const POINTS_PER_DECADE: u32 = 24;
-/// Rarer requests than this are not drawn, however many requests there were.
+/// The percentile axis ends at one in this many requests (p99.9999).
 const RAREST: f64 = 1e6;
 
-/// The colours of the operations on light and on dark backgrounds, in their order. Colour-blind
-/// people can distinguish them, too.
+/// Light-mode and dark-mode colour of each operation type. The palette is colour-blind safe.
 const COLOURS: [(&str, &str); Operation::ALL.len()] = [
     ("#2a78d6", "#3987e5"),
     ("#eb6834", "#d95926"),
@@ -50,10 +48,10 @@ const COLOURS: [(&str, &str); Operation::ALL.len()] = [
     ("#b8517f", "#d55181"),
 ];
 
-/// The colour of failures.
+/// Light-mode and dark-mode colour of the failure line.
 const FAILED: (&str, &str) = ("#d03b3b", "#e66767");
 
-/// The position of a panel.
+/// Vertical extent of a chart panel.
 #[derive(Clone, Copy)]
 struct Panel {
     top: f64,
@@ -72,7 +70,7 @@ fn panels() -> [Panel; 3] {
     })
 }
 
-/// Draws a run.
+/// Renders the results of a run as an SVG document.
 pub fn draw(plan: &LoadPlan, measured: &Measured) -> String {
     let [curves, rates, tails] = panels();
     let height = tails.bottom + 56.0;
@@ -84,7 +82,7 @@ pub fn draw(plan: &LoadPlan, measured: &Measured) -> String {
     svg.end()
 }
 
-/// A line of a panel, with the name at its end.
+/// A labelled line in a chart panel.
 struct Line {
     class: String,
     points: Vec<(f64, f64)>,
@@ -161,7 +159,7 @@ impl Svg {
         self.words("words", "start", 24.0, 60.0, &words);
     }
 
-    /// The grid of a panel, and its labels on the left.
+    /// Draws a panel's title, horizontal grid lines and y-axis labels.
     fn frame(&mut self, panel: Panel, title: &str, y: &Axis, label: impl Fn(f64) -> String) {
         self.words("name", "start", 24.0, panel.top - 16.0, title);
         for tick in y.ticks() {
@@ -182,7 +180,8 @@ impl Svg {
         self.words("words", "end", X_TO, panel.bottom + 36.0, words);
     }
 
-    /// Lines, each with its name at its end, so that the names do not overlap.
+    /// Draws each series with a label after its last point, shifting the labels so that they do not
+    /// overlap.
     fn lines(&mut self, panel: Panel, lines: &[Line]) {
         let mut names = Vec::new();
         for line in lines {
@@ -211,7 +210,7 @@ impl Svg {
         }
     }
 
-    /// How many requests were answered within which time.
+    /// Draws the latency percentile curve of each operation type.
     fn curves(&mut self, panel: Panel, measured: &Measured) {
         let carried_out: Vec<(Operation, &Histogram<u64>)> = Operation::ALL
             .into_iter()
@@ -274,7 +273,7 @@ impl Svg {
         x
     }
 
-    /// How many requests were answered over time, and how many failed, if any did.
+    /// Draws throughput over time, and the failure rate if any request failed.
     fn rates(&mut self, panel: Panel, plan: &LoadPlan, measured: &Measured) {
         let timeline = groups(&measured.timeline);
         let per_second = |group: &[&Second], of: fn(&Second) -> u64| {
@@ -291,7 +290,7 @@ impl Svg {
             .iter()
             .flat_map(|(_, _, of)| timeline.iter().map(|group| per_second(group, *of)))
             .fold(due, f64::max);
-        // A run of less than a second needs an axis, too.
+        // Keep the axis non-empty even if the run has no samples.
         let y = Axis::linear(most.max(1.0), panel.bottom, panel.top);
         let label = |rate: f64| grouped(rate as u64);
         self.frame(panel, "Operations a second", &y, label);
@@ -320,10 +319,10 @@ impl Svg {
         self.lines(panel, &lines);
     }
 
-    /// The latencies of slow requests over time.
+    /// Draws p99 latency over time.
     fn tails(&mut self, panel: Panel, measured: &Measured) {
         let timeline = groups(&measured.timeline);
-        // The point shows the worst of its seconds, so that no slow one is hidden.
+        // Downsample with the maximum, so that latency spikes stay visible.
         let worst = |group: &[&Second], wanted: Operation| {
             let all = group.iter().flat_map(|second| &second.operations);
             all.filter(|(operation, _)| *operation == wanted)
@@ -368,7 +367,8 @@ fn class(operation: Operation) -> String {
     format!("c{}", operation as usize)
 }
 
-/// Fractions of one in so many requests, as far as this many requests can show them.
+/// Returns log-spaced values of `n` for the quantiles `1 - 1/n`, as far as `count` samples can
+/// resolve them.
 fn one_in(count: u64, rarest: f64) -> impl Iterator<Item = f64> {
     let last = (count as f64).clamp(1.0, rarest);
     let decades = last.log10();
@@ -376,7 +376,7 @@ fn one_in(count: u64, rarest: f64) -> impl Iterator<Item = f64> {
     (0..=steps).map(move |step| 10_f64.powf(decades * f64::from(step) / f64::from(steps)))
 }
 
-/// Groups of seconds, each of which is drawn as one point.
+/// Splits the timeline into at most `MAX_POINTS` groups, each drawn as one point.
 fn groups(timeline: &[Second]) -> Vec<Vec<&Second>> {
     let size = timeline.len().div_ceil(MAX_POINTS).max(1);
     timeline.chunks(size).map(|seconds| seconds.iter().collect()).collect()
@@ -408,7 +408,7 @@ fn style(
     text
 }
 
-/// A round time, for the labels of axes.
+/// Formats microseconds as a short axis label.
 fn time(us: f64) -> String {
     let (value, unit) = if us < 999.5 {
         (us, "µs")
@@ -420,7 +420,6 @@ fn time(us: f64) -> String {
     format!("{} {unit}", (value * 10.0).round() / 10.0)
 }
 
-/// A text, escaped for XML.
 fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }

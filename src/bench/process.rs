@@ -1,30 +1,26 @@
-//! Measures the processor time of processes.
+//! Reads the CPU time of local processes from Linux's `/proc`, at a resolution of 10 ms.
 //!
-//! Promises: figures to a hundredth of a second, where there is a `/proc` like that of Linux. Other
-//! systems give an error, and not a zero.
+//! On other systems the functions fail rather than report zero.
 
 use std::fs;
 use std::io;
 
-/// Linux counts processor time for `/proc` in hundredths of a second on every
-/// machine that kinfold runs on (USER_HZ).
+/// `USER_HZ`, the unit of CPU times in `/proc`. It is 100 on all supported platforms.
 const TICKS_PER_SECOND: f64 = 100.0;
-/// The positions of user and system time in `/proc/PID/stat`, counted from the field after the
-/// name.
+/// Index of `utime` in `/proc/PID/stat`, counted from the field after the command name.
 const USER_FIELD: usize = 11;
 const SYSTEM_FIELD: usize = 12;
 
-/// User and system time of this process so far, in seconds; none where the system
-/// does not tell.
+/// Returns this process's user plus system CPU time, or `None` if it is unavailable.
 pub fn own_cpu_s() -> Option<f64> {
     cpu_s(std::process::id()).ok()
 }
 
-/// User and system time of a process on this machine so far, in seconds.
+/// Returns the user plus system CPU time of a local process.
 pub fn cpu_s(pid: u32) -> io::Result<f64> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat"))?;
     let odd = || io::Error::new(io::ErrorKind::InvalidData, "an odd line in /proc");
-    // The second field is a name in parentheses, which may contain any characters.
+    // Split at the last parenthesis, because the command name may contain any character.
     let (_, fields) = stat.rsplit_once(") ").ok_or_else(odd)?;
     let fields: Vec<&str> = fields.split_whitespace().collect();
     let ticks = |place: usize| -> Option<f64> { fields.get(place)?.parse().ok() };

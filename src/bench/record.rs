@@ -1,43 +1,43 @@
-//! Counts requests and their latencies, by operation and outcome.
+//! Latency histograms by operation and outcome.
 //!
-//! Promises: latencies of different outcomes are never mixed, and every operation that was begun is
-//! counted once. Latencies have three digits; those over [`HIGHEST_US`] count as that. The memory
-//! is bounded: a histogram of 150 KB for each operation and outcome that occurred.
+//! Every started operation is counted once, and outcomes never share a histogram. Latencies have
+//! three significant digits and are capped at [`MAX_LATENCY_US`]. Each combination of operation and
+//! outcome that occurs uses 150 KB.
 
 use hdrhistogram::Histogram;
 
 use super::workload::Operation;
 
-/// The longest latency that is recorded exactly: more than any request may take.
+/// Upper bound of the latency histograms. It exceeds any request timeout.
 pub const HIGHEST_US: u64 = 120_000_000;
-/// How many digits of a latency are recorded.
+/// Precision of the latency histograms.
 const DIGITS: u8 = 3;
 
-/// How an operation ended.
+/// Outcome of a benchmark operation.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Outcome {
-    /// The operation was carried out.
+    /// The operation succeeded.
     Ok,
-    /// A read found siblings that no module folded (300); a read-modify-write then replaced them.
+    /// A read returned unmerged siblings (300). A read-modify-write then replaces them.
     Siblings,
     /// A read found no item (404).
     Absent,
-    /// 503 `overloaded`: the node has as many requests in hand as it can handle.
+    /// 503 `overloaded`: the node reached its limit of concurrent requests.
     Overloaded,
-    /// 503 or 504 `quorum_unmet`: too few replicas answered.
+    /// 503 or 504 `quorum_unmet`: too few replicas responded.
     QuorumUnmet,
-    /// 429 `throttled`: the table's rate is used up.
+    /// 429 `throttled`: the table's rate limit was exceeded.
     Throttled,
-    /// 409 `too_many_siblings`.
+    /// 409 `too_many_siblings`: the write would exceed the item's sibling limit.
     TooManySiblings,
-    /// Any other refusal.
+    /// Any other error response.
     Refused,
-    /// There was no answer in time, or the connection broke or could not be made.
+    /// The request timed out or the connection failed.
     NoAnswer,
 }
 
 impl Outcome {
-    /// All outcomes, in the order of reports.
+    /// All outcomes, in report order.
     pub const ALL: [Outcome; 9] = [
         Outcome::Ok,
         Outcome::Siblings,
@@ -50,7 +50,7 @@ impl Outcome {
         Outcome::NoAnswer,
     ];
 
-    /// The name in reports.
+    /// Returns the label used in text reports.
     pub fn name(self) -> &'static str {
         match self {
             Outcome::Ok => "ok",
@@ -65,7 +65,7 @@ impl Outcome {
         }
     }
 
-    /// The name in JSON.
+    /// Returns the key used in JSON reports.
     pub fn key(self) -> &'static str {
         match self {
             Outcome::Ok => "ok",
@@ -80,42 +80,38 @@ impl Outcome {
         }
     }
 
-    /// Whether the client got an answer to its request: siblings are one, and so is a missing item.
+    /// Returns true if the request was served. Siblings and "not found" count as success.
     pub fn is_answer(self) -> bool {
         matches!(self, Outcome::Ok | Outcome::Siblings | Outcome::Absent)
     }
 }
 
-/// A histogram of latencies.
-///
-/// # Panics
-///
-/// Never: the bounds are sound, and a test makes one.
+/// Creates an empty latency histogram.
 fn histogram() -> Histogram<u64> {
     Histogram::new_with_bounds(1, HIGHEST_US, DIGITS).expect("sound bounds")
 }
 
 type ByOutcome = [Option<Box<Histogram<u64>>>; Outcome::ALL.len()];
 
-/// The counts of a period.
+/// Latency histograms and failure details for one time interval.
 #[derive(Clone, Default)]
 pub struct Record {
     latencies_us: [ByOutcome; Operation::ALL.len()],
-    /// How late requests of an open loop were sent after they were due.
+    /// Delay between the scheduled and actual send times of open-loop requests.
     late_us: Option<Box<Histogram<u64>>>,
-    /// The longest wait that a refusal asked for, in seconds.
+    /// Largest `Retry-After` value received, in seconds.
     pub retry_after_s: u64,
-    /// The text of the first failure.
+    /// Error message of the first failed operation.
     pub first_failure: Option<String>,
 }
 
 impl Record {
-    /// Counts an operation.
+    /// Records the latency of one operation.
     pub fn count(&mut self, operation: Operation, outcome: Outcome, latency_us: u64) {
         self.count_many(operation, outcome, latency_us, 1);
     }
 
-    /// Counts operations that were sent in one request, and answered together.
+    /// Records `count` operations that were sent in one batch and so have the same latency.
     pub fn count_many(
         &mut self,
         operation: Operation,
@@ -128,19 +124,19 @@ impl Record {
             .saturating_record_n(latency_us, many);
     }
 
-    /// Counts how late a request was sent.
+    /// Records how long after its scheduled time a request was sent.
     pub fn count_late(&mut self, late_us: u64) {
         self.late_us.get_or_insert_with(|| Box::new(histogram())).saturating_record(late_us);
     }
 
-    /// Remembers the text of a failure, if it is the first.
+    /// Stores the error message if this is the first failure.
     pub fn note_failure(&mut self, tell: impl FnOnce() -> String) {
         if self.first_failure.is_none() {
             self.first_failure = Some(tell());
         }
     }
 
-    /// Adds the counts of another record.
+    /// Adds another recorder's samples to this one.
     pub fn absorb(&mut self, other: &Record) {
         for (mine, others) in self.latencies_us.iter_mut().zip(&other.latencies_us) {
             for (mine, other) in mine.iter_mut().zip(others) {
@@ -154,7 +150,7 @@ impl Record {
         }
     }
 
-    /// Resets all counts, but keeps the memory.
+    /// Resets all counts, keeping the histograms allocated.
     pub fn clear(&mut self) {
         let every = self.latencies_us.iter_mut().flatten();
         for kept in every.chain([&mut self.late_us]).flatten() {
@@ -164,26 +160,26 @@ impl Record {
         self.first_failure = None;
     }
 
-    /// The latencies of an operation with this outcome; none if it never occurred.
+    /// Returns the latency histogram for an operation and outcome, or `None` if it has no samples.
     pub fn latencies_us(&self, operation: Operation, outcome: Outcome) -> Option<&Histogram<u64>> {
         self.latencies_us[operation as usize][outcome as usize]
             .as_deref()
             .filter(|latencies| !latencies.is_empty())
     }
 
-    /// How late requests of an open loop were sent.
+    /// Returns the histogram of open-loop send delays, or `None` if it has no samples.
     pub fn late_us(&self) -> Option<&Histogram<u64>> {
         self.late_us.as_deref().filter(|late| !late.is_empty())
     }
 
-    /// How many operations had this outcome.
+    /// Returns the number of samples for an operation and outcome.
     pub fn ended(&self, operation: Operation, outcome: Outcome) -> u64 {
         let latencies = self.latencies_us(operation, outcome);
         latencies.map_or(0, Histogram::len)
     }
 
-    /// How many operations had a wanted outcome: only steps of the workload, and not the reads that
-    /// updates need.
+    /// Counts the workload operations whose outcome matches `filter`. Excludes the extra reads that
+    /// fetch a causal context for an update.
     pub fn steps(&self, wanted: impl Fn(Outcome) -> bool) -> u64 {
         Operation::ALL
             .into_iter()

@@ -1,8 +1,8 @@
-//! Reports a run's figures, for people and for scripts.
+//! Formats benchmark results as text and as JSON.
 //!
-//! Promises: every operation that was begun is in exactly one row, and counts add up; each row has
-//! one operation and one outcome; notes explain what may mislead (a busy client, requests that were
-//! not sent in time, only one node of many). The keys of the JSON document do not change.
+//! Each row covers one operation and outcome, and every started operation is counted in exactly one
+//! row. Warnings point out conditions that distort the results, such as a CPU-bound client, late
+//! requests or load on only some nodes. The JSON keys are stable.
 
 use hdrhistogram::Histogram;
 use kinfold_client::Target;
@@ -14,16 +14,16 @@ use super::run::{Measured, Second};
 use super::workload::Operation;
 use super::{LoadPlan, MAX_WAITING};
 
-/// The quantiles of reports: the name for people, the name in JSON, and the value.
+/// Reported quantiles, as (text label, JSON key, quantile).
 const QUANTILES: [(&str, &str, f64); 4] =
     [("p50", "p50", 0.5), ("p90", "p90", 0.9), ("p99", "p99", 0.99), ("p99.9", "p999", 0.999)];
-/// If the client's threads are busier than this, the figures measure the client.
+/// CPU utilization of the client threads above which the report warns that the client is the
+/// bottleneck.
 const BUSY_SHARE: f64 = 0.85;
-/// If one in a hundred requests of an open loop is sent later than this, the client was too slow to
-/// send them on time.
+/// The report warns if the p99 send delay of an open loop exceeds this.
 const LATE_US: u64 = 2_000;
 
-/// A number with a comma before every third digit.
+/// Formats a number with thousands separators.
 pub fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();
@@ -36,7 +36,7 @@ pub fn grouped(number: u64) -> String {
     text
 }
 
-/// A time, with three digits and a unit.
+/// Formats microseconds with three significant digits and a suitable unit.
 pub fn duration(us: f64) -> String {
     let (value, unit) = if us < 999.5 {
         (us, "µs")
@@ -54,22 +54,22 @@ pub fn duration(us: f64) -> String {
     format!("{value:.digits$} {unit}")
 }
 
-/// A rate, with a sensible number of digits.
+/// Formats a rate: with one decimal below 100, otherwise as an integer.
 fn rate(per_second: f64) -> String {
     if per_second < 100.0 { format!("{per_second:.1}") } else { grouped(per_second.round() as u64) }
 }
 
-/// A report, for people.
+/// A human-readable benchmark report: heading, latency table and summary lines.
 pub struct Summary {
     pub heading: String,
     pub header: Vec<&'static str>,
     pub rows: Vec<Vec<String>>,
-    /// How many columns on the left are names.
+    /// Number of leading columns that hold labels rather than numbers.
     pub names: usize,
     pub lines: Vec<String>,
 }
 
-/// The settings of the run, in two lines.
+/// Formats the run's settings as a two-line heading.
 fn heading(plan: &LoadPlan, measured: &Measured) -> String {
     let nodes = plan.servers.len();
     let pace = match plan.rate {
@@ -105,7 +105,7 @@ fn heading(plan: &LoadPlan, measured: &Measured) -> String {
     )
 }
 
-/// The whole report, for people.
+/// Builds the human-readable report.
 pub fn tell(plan: &LoadPlan, measured: &Measured, members: usize) -> Summary {
     let mut rows = Vec::new();
     for operation in Operation::ALL {
@@ -127,7 +127,7 @@ pub fn tell(plan: &LoadPlan, measured: &Measured, members: usize) -> Summary {
             );
             row.push(duration(latencies.max() as f64));
             rows.push(row);
-            // The name appears once for all outcomes.
+            // Print the operation name only in its first row.
             name = "";
         }
     }
@@ -143,7 +143,7 @@ pub fn tell(plan: &LoadPlan, measured: &Measured, members: usize) -> Summary {
     }
 }
 
-/// The figures that are no latencies.
+/// Formats the lines below the latency table: throughput, CPU usage, failures and warnings.
 fn lines(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     let record = &measured.record;
     let answered = record.steps(Outcome::is_answer);
@@ -203,7 +203,7 @@ fn lines(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     lines
 }
 
-/// The processor time of all named processes together, if none of them has ended.
+/// Returns the total CPU time of the monitored server processes, or `None` if any has exited.
 fn servers_cpu_s(measured: &Measured) -> Option<f64> {
     measured.servers_cpu_s.iter().map(|(_, cpu_s)| *cpu_s).sum()
 }
@@ -212,7 +212,7 @@ fn cores(cpu_s: f64, measured: &Measured) -> f64 {
     if measured.cpu_span_s > 0.0 { cpu_s / measured.cpu_span_s } else { 0.0 }
 }
 
-/// Notes on what may mislead, with advice.
+/// Returns warnings about conditions that may distort the results, each with advice.
 fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     let record = &measured.record;
     let mut notes = Vec::new();
@@ -276,7 +276,7 @@ fn notes(plan: &LoadPlan, measured: &Measured, members: usize) -> Vec<String> {
     notes
 }
 
-/// The figures of one second, during the run.
+/// Formats the progress line for one second of the run.
 pub fn tell_second(second: &Second) -> String {
     let mut text = format!("{:>5.0} s  {:>9}/s", second.at_s.round(), rate(second.per_second()));
     for (operation, quantiles) in &second.operations {
@@ -294,7 +294,7 @@ pub fn tell_second(second: &Second) -> String {
     text
 }
 
-/// The result of the load phase.
+/// Formats the result of the load phase as text.
 pub fn tell_loaded(loaded: &Loaded) -> String {
     let per_second = (loaded.written + loaded.kept) as f64 / loaded.took_s.max(1e-9);
     format!(
@@ -306,7 +306,7 @@ pub fn tell_loaded(loaded: &Loaded) -> String {
     )
 }
 
-/// The result of the load phase, for scripts.
+/// Formats the result of the load phase as JSON.
 pub fn loaded_to_json(loaded: &Loaded) -> Value {
     json!({
         "written": loaded.written,
@@ -315,7 +315,7 @@ pub fn loaded_to_json(loaded: &Loaded) -> Value {
     })
 }
 
-/// The settings of the run, for scripts.
+/// Formats the run's settings as JSON.
 pub fn config_to_json(plan: &LoadPlan) -> Value {
     let servers: Vec<&str> = plan.servers.iter().map(Target::address).collect();
     json!({
@@ -403,7 +403,7 @@ fn second_to_json(second: &Second) -> Value {
     })
 }
 
-/// The whole report, for scripts.
+/// Builds the JSON report.
 pub fn to_json(
     plan: &LoadPlan,
     loaded: Option<&Loaded>,

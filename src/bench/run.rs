@@ -1,8 +1,8 @@
-//! The measured phase: connections carry out the steps of a workload, and the outcomes are counted.
+//! The measurement phase: runs the workload on all connections and records the outcomes.
 //!
-//! Promises: each operation that was begun (or, in an open loop, due) after the warm-up and before
-//! the end is awaited and counted once; the run can be ended early, and still gives figures. The
-//! length of the timeline is bounded by the requested time.
+//! Guarantees: every operation that starts (in an open loop: is due) between the warm-up and the
+//! deadline is awaited and counted once. A run that is stopped early still produces results. The
+//! timeline has one sample per second.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -24,26 +24,26 @@ use crate::clock::{Dice, Stopwatch};
 
 const NS_PER_US: u64 = 1_000;
 const NS_PER_SECOND: u64 = 1_000_000_000;
-/// If the last part of a second is shorter than this, it counts in the totals but is no point of
-/// the timeline: a few answers in a short moment would give an extreme rate.
+/// A final interval shorter than this counts towards the totals but is left out of the timeline,
+/// because its rate would be noisy.
 const SHORTEST_POINT_S: f64 = 0.5;
 
-/// The operations of one second.
+/// Throughput and latency during one second of a run.
 #[derive(Clone, Debug)]
 pub struct Second {
-    /// The end of the second, after the warm-up.
+    /// End of the interval, in seconds after the warm-up.
     pub at_s: f64,
-    /// The exact length.
+    /// Measured length of the interval, in seconds.
     pub lasted_s: f64,
-    /// How many operations got an answer that was no refusal.
+    /// Number of successful operations.
     pub answered: u64,
     pub siblings: u64,
     pub failed: u64,
-    /// For each operation that was carried out: how often, and its latencies.
+    /// Count and latency quantiles of each operation type that succeeded.
     pub operations: Vec<(Operation, Quantiles)>,
 }
 
-/// The latencies of an operation.
+/// Sample count, median and p99 latency of one operation type.
 #[derive(Clone, Copy, Debug)]
 pub struct Quantiles {
     pub count: u64,
@@ -72,50 +72,50 @@ impl Second {
         }
     }
 
-    /// Answers a second.
+    /// Returns the successful operations per second.
     pub fn per_second(&self) -> f64 {
         self.answered as f64 / self.lasted_s
     }
 }
 
-/// The progress of a run.
+/// A progress event of a benchmark run.
 #[derive(Clone, Copy, Debug)]
 pub enum Progress<'a> {
     WarmingUp,
     Second(&'a Second),
 }
 
-/// The result of a run.
+/// Results of a benchmark run.
 pub struct Measured {
     pub record: Record,
     pub timeline: Vec<Second>,
-    /// During which time operations were begun, in seconds: the requested time, unless the run was
-    /// ended early.
+    /// Length of the measurement window in seconds: the requested duration, unless the run was
+    /// stopped early.
     pub lasted_s: f64,
     pub ended_early: bool,
-    /// The due requests of an open loop.
+    /// Counts of scheduled and unsent requests. `None` for a closed loop.
     pub due: Option<Due>,
-    /// During which time processor time was counted, in seconds: until the last answer.
+    /// Length of the CPU measurement window in seconds, which lasts until the last response.
     pub cpu_span_s: f64,
-    /// None where the system does not say.
+    /// CPU time of the load generator, or `None` if the system does not report it.
     pub client_cpu_s: Option<f64>,
-    /// The processor time of each named process; none if it has ended.
+    /// PID and CPU time of each monitored process. The time is `None` if the process has exited.
     pub servers_cpu_s: Vec<(u32, Option<f64>)>,
 }
 
 struct Shared {
     plan: LoadPlan,
     watch: Stopwatch,
-    /// Operations that were begun before this are not counted.
+    /// End of the warm-up. Operations that started earlier are not recorded.
     from_ns: AtomicU64,
-    /// No operation is begun after this.
+    /// No operation starts after this time.
     until_ns: AtomicU64,
     next_insert: AtomicU64,
     answered: Mutex<Answered>,
-    /// All keys below this exist.
+    /// Number of keys available to readers. All keys below it have been inserted.
     items: AtomicU64,
     backlog: Backlog,
-    /// One record for each thread.
+    /// One latency recorder per worker thread.
     records: Vec<Mutex<Record>>,
     opened: Semaphore,
 }
@@ -149,11 +149,11 @@ impl Shared {
         self.until_ns.fetch_min(now_ns, Ordering::Relaxed);
     }
 
-    /// Returns what was counted since the last call.
+    /// Drains and merges the samples that all threads have recorded since the last call.
     fn harvest(&self, spare: &mut Record) -> Record {
         let mut whole = Record::default();
         for record in &self.records {
-            // The records are swapped, so that no thread waits while its counts are added.
+            // Swap in an empty recorder, so that the worker is not blocked during the merge.
             std::mem::swap(&mut *lock(record), spare);
             whole.absorb(spare);
             spare.clear();
@@ -162,13 +162,13 @@ impl Shared {
     }
 }
 
-/// One connection of the run.
+/// Runs the workload on one connection.
 struct Worker {
     shared: Arc<Shared>,
     caller: Caller,
     steps: Steps,
     contexts: Arc<Mutex<Contexts>>,
-    /// The index of the thread's record.
+    /// Index of this worker's thread in the list of recorders.
     thread: usize,
 }
 
@@ -189,15 +189,15 @@ impl Worker {
                 let late_ns = now_ns.saturating_sub(due_ns);
                 lock(&shared.records[self.thread]).count_late(late_ns / NS_PER_US);
             } else if now_ns >= from_ns {
-                // Requests that the nodes could not handle during the warm-up would take time from
-                // the measurement.
+                // Drop requests left over from the warm-up, which would delay the measured ones.
                 continue;
             }
             self.step(due_ns).await;
         }
     }
 
-    /// Carries out the next step. `begun_ns` is when it was begun, or was due.
+    /// Runs the next operation. Latency is measured from `start_ns`, which in an open loop is the
+    /// scheduled send time.
     async fn step(&mut self, begun_ns: u64) {
         let items = self.shared.items.load(Ordering::Relaxed);
         if self.shared.plan.batch > 1 {
@@ -221,7 +221,7 @@ impl Worker {
         }
     }
 
-    /// Reads or inserts as many items as a request has.
+    /// Reads or inserts one batch of items.
     async fn batch(&mut self, items: u64, begun_ns: u64) {
         let shared = self.shared.clone();
         let size = shared.plan.batch;
@@ -231,7 +231,7 @@ impl Worker {
             let reply = self.caller.batch(first..first + size, true).await;
             (Operation::Insert, reply, size)
         } else {
-            // A batch may not have an item twice.
+            // A batch must not contain the same key twice.
             let keys: BTreeSet<u64> = (0..size).map(|_| self.steps.next(items).key).collect();
             let done = keys.len() as u64;
             let reply = self.caller.batch(keys.into_iter(), false).await;
@@ -280,9 +280,9 @@ impl Worker {
         reply
     }
 
-    /// Writes an item in place of the version that this client saw last. If the client has no
-    /// context for the item, it reads it first, and that is counted separately. After a blind write
-    /// it forgets the context, so that the next update finds the siblings and resolves them.
+    /// Overwrites an item using its cached causal context. On a cache miss, reads the item first
+    /// and records that read separately. A blind write evicts the context, so that the next update
+    /// reads the siblings and resolves them.
     async fn update(&mut self, step: Step, begun_ns: u64) -> Reply {
         let mut begun_ns = begun_ns;
         let mut context = None;
@@ -298,8 +298,8 @@ impl Worker {
                     self.count(Operation::Update, found.outcome, begun_ns, &found);
                     return found;
                 }
-                // The time of the read is counted separately; the time that the update waited
-                // before it still belongs to the update.
+                // Exclude the read from the update's latency, but keep any queueing delay before
+                // it.
                 begun_ns += self.shared.watch.elapsed_ns() - sent_ns;
                 context = found.context;
             }
@@ -309,7 +309,7 @@ impl Worker {
         match reply.outcome {
             Outcome::Ok if !step.is_blind => self.remember(step.key, reply.context.as_ref()),
             Outcome::Ok => {}
-            // There may be siblings that it has not seen.
+            // The item may have siblings that the cached context does not cover.
             _ => lock(&self.contexts).forget(step.key),
         }
         reply
@@ -320,8 +320,7 @@ impl Worker {
         let key = shared.next_insert.fetch_add(1, Ordering::Relaxed);
         let reply = self.caller.write(key, None).await;
         self.count(Operation::Insert, reply.outcome, begun_ns, &reply);
-        // Refused inserts count as answered, too: readers of the newest items would wait for them
-        // forever.
+        // Failed inserts also count as completed, or the watermark would never advance past them.
         let items = lock(&shared.answered).take(key);
         shared.items.fetch_max(items, Ordering::Relaxed);
         reply
@@ -335,7 +334,8 @@ impl Worker {
         }
         let context = found.context.filter(|_| !step.is_blind);
         let reply = self.caller.write(step.key, context).await;
-        // Siblings are a separate outcome: the answers are larger, and have to be resolved.
+        // Record reads of siblings as a separate outcome, because they are larger and need
+        // resolving.
         let outcome = match (reply.outcome, found.outcome) {
             (Outcome::Ok, Outcome::Siblings) => Outcome::Siblings,
             (outcome, _) => outcome,
@@ -345,8 +345,8 @@ impl Worker {
     }
 }
 
-/// Starts the connections of a run: each connects, waits for the beginning, and works until the
-/// end.
+/// Spawns one worker per connection. Each connects, waits for the start signal and runs until the
+/// deadline.
 fn spawn_workers(
     shared: &Arc<Shared>,
     begins: &watch::Receiver<bool>,
@@ -363,7 +363,7 @@ fn spawn_workers(
         let mut begins = begins.clone();
         async move {
             let plan = &shared.plan;
-            // Neighbouring seeds of one run must not be those of another run.
+            // Mix the seed, so that runs with adjacent seeds do not share per-connection seeds.
             let seed = Dice::from_seed(plan.seed ^ ((place as u64 + 1) << 32)).next_u64();
             let contexts = if plan.shares_contexts {
                 together
@@ -389,7 +389,7 @@ fn spawn_workers(
             };
             shared.opened.add_permits(1);
             if begins.wait_for(|begins| *begins).await.is_err() {
-                // The run has ended before it began.
+                // The run was aborted before it started.
                 return Ok(());
             }
             match plan.rate {
@@ -401,7 +401,7 @@ fn spawn_workers(
     })
 }
 
-/// Checks that the processor time of these processes can be read.
+/// Fails unless the CPU time of every given process can be read.
 pub fn see_processes(pids: &[u32]) -> Result<(), BenchError> {
     pids.iter().try_for_each(|pid| match cpu_s(*pid) {
         Ok(_) => Ok(()),
@@ -409,11 +409,11 @@ pub fn see_processes(pids: &[u32]) -> Result<(), BenchError> {
     })
 }
 
-/// What is measured besides the answers, from the end of the warm-up.
+/// CPU times of the client and the monitored servers at one instant.
 struct Meters {
     at_ns: u64,
     own_s: Option<f64>,
-    /// In the order of the plan. None for a server that has ended, which the report says.
+    /// CPU time per monitored PID, in plan order. `None` if the process has exited.
     servers_s: Vec<Option<f64>>,
 }
 
@@ -432,7 +432,7 @@ fn spent_s(begin_s: Option<f64>, end_s: Option<f64>) -> Option<f64> {
     Some(end_s? - begin_s?)
 }
 
-/// The results of a run so far.
+/// Accumulates the totals and the per-second timeline of a run.
 struct Harvest {
     whole: Record,
     timeline: Vec<Second>,
@@ -466,7 +466,8 @@ impl Harvest {
     }
 }
 
-/// Runs the measured phase. It calls `tell` once a second with the progress; `stop` ends it early.
+/// Runs the measurement phase and calls `on_progress` once per second. Ends early if `stop`
+/// resolves.
 pub async fn run(
     plan: &LoadPlan,
     tell: &mut dyn FnMut(Progress<'_>),
@@ -477,7 +478,7 @@ pub async fn run(
     let mut workers = spawn_workers(&shared, &begins);
     let ended = measure(&shared, &begin, &mut workers, tell, stop).await;
     if ended.is_err() {
-        // Tasks that still run are told to end, since their results are no longer needed.
+        // Stop the remaining workers, whose results are no longer needed.
         shared.end_now();
     }
     ended
@@ -498,7 +499,7 @@ async fn all_open(
     }
 }
 
-/// In an open loop, starts the thread that says when requests are due.
+/// Spawns the thread that schedules open-loop requests. Returns `None` for a closed loop.
 fn spawn_pacer(
     shared: &Arc<Shared>,
     begun_ns: u64,

@@ -1,34 +1,34 @@
-//! Chooses the clients' operations, and the key of each.
+//! Generates the operations and keys of a workload, deterministically for a given seed.
 //!
-//! This is pure and seeded: with the same seed a client gets the same steps. Promises: the shares
-//! are those of YCSB's core workloads (Cooper et al., Benchmarking Cloud Serving Systems with YCSB,
-//! SoCC 2010); and `put`, `get`, `list` and `rmw` have one kind of operation each.
+//! Workloads A to F have the operation mixes of the YCSB core workloads (Cooper et al.,
+//! Benchmarking Cloud Serving Systems with YCSB, SoCC 2010). `put`, `get`, `list` and `rmw` each
+//! have a single operation type.
 
 use std::collections::BTreeSet;
 
 use super::keys::{Distribution, Keys, fraction};
 use crate::clock::Dice;
 
-/// The kinds of operations, which are measured separately.
+/// Operation types, each with its own latency statistics.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Operation {
-    /// A read.
+    /// A read of one item.
     Read,
-    /// A write in place of the existing versions, with the context that this client remembers.
+    /// An overwrite of an existing item, with the client's cached causal context.
     Update,
     /// A write of a new item.
     Insert,
-    /// A list of consecutive items.
+    /// A range query over consecutive items.
     Scan,
-    /// A read, and a write with its context: two requests, one operation.
+    /// A read followed by a write with the returned causal context, timed as one operation.
     ReadModifyWrite,
-    /// The read that an update needs first if the client has no context for the key. It is never a
-    /// step by itself.
+    /// A read that fetches the causal context for an update after a cache miss. Never generated as
+    /// a workload step.
     ReadForContext,
 }
 
 impl Operation {
-    /// All operations, in the order of reports.
+    /// All operation types, in report order.
     pub const ALL: [Operation; 6] = [
         Operation::Read,
         Operation::Update,
@@ -38,7 +38,7 @@ impl Operation {
         Operation::ReadForContext,
     ];
 
-    /// The name in reports.
+    /// Returns the label used in text reports.
     pub fn name(self) -> &'static str {
         match self {
             Operation::Read => "read",
@@ -50,7 +50,7 @@ impl Operation {
         }
     }
 
-    /// The name in JSON.
+    /// Returns the key used in JSON reports.
     pub fn key(self) -> &'static str {
         match self {
             Operation::ReadModifyWrite => "read_modify_write",
@@ -60,7 +60,7 @@ impl Operation {
     }
 }
 
-/// The mix of operations.
+/// A YCSB core workload (A to F), or a workload with a single operation type.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Workload {
     A,
@@ -75,21 +75,21 @@ pub enum Workload {
     ReadModifyWrite,
 }
 
-/// The most items of a scan, as in YCSB.
+/// Maximum number of items per scan, as in YCSB.
 pub const MAX_SCAN: u64 = 100;
 
-/// The shares of the operations of a workload; they add up to 1.
+/// Fraction of each operation type in a workload.
 #[derive(Clone, Copy, PartialEq, Debug)]
 struct Mix {
     read: f64,
     update: f64,
     insert: f64,
     scan: f64,
-    // The rest are read-modify-writes.
+    // The remaining fraction is read-modify-writes.
 }
 
 impl Workload {
-    /// The name in flags and reports.
+    /// Returns the name used in flags and reports.
     pub fn name(self) -> &'static str {
         match self {
             Workload::A => "a",
@@ -105,7 +105,7 @@ impl Workload {
         }
     }
 
-    /// A description for people.
+    /// Returns a human-readable description of the operation mix.
     pub fn describe(self) -> &'static str {
         match self {
             Workload::A => "half reads, half updates",
@@ -120,8 +120,8 @@ impl Workload {
         }
     }
 
-    /// The default distribution of keys: that of YCSB, and a uniform one for workloads with a
-    /// single kind of operation.
+    /// Returns YCSB's key distribution for workloads A to F, and the uniform distribution for the
+    /// others.
     pub fn usual_distribution(self) -> Distribution {
         match self {
             Workload::A | Workload::B | Workload::C | Workload::E | Workload::F => {
@@ -134,23 +134,23 @@ impl Workload {
         }
     }
 
-    /// Whether its updates need the contexts of earlier answers.
+    /// Returns true if the workload has updates, which need cached causal contexts.
     pub fn remembers_contexts(self) -> bool {
         self.mix().update > 0.0
     }
 
-    /// Whether the workload needs items that were loaded before. Conflicts need existing items,
-    /// too.
+    /// Returns true if the workload accesses existing items. Blind writes do, even in an
+    /// insert-only workload.
     pub fn needs_items(self, conflicts: f64) -> bool {
         self.mix().insert < 1.0 || conflicts > 0.0
     }
 
-    /// Whether the workload writes anything.
+    /// Returns true if the workload includes writes.
     pub fn writes(self) -> bool {
         self.mix().read + self.mix().scan < 1.0
     }
 
-    /// Whether the workload needs sort keys.
+    /// Returns true if the workload includes range queries, which need a table with sort keys.
     pub fn scans(self) -> bool {
         self.mix().scan > 0.0
     }
@@ -171,22 +171,22 @@ impl Workload {
     }
 }
 
-/// The next operation of a client.
+/// One generated operation and its arguments.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Step {
     pub operation: Operation,
-    /// The key of the item. An insert takes the next unused one.
+    /// Key to access. Unused for inserts, which take the next free key.
     pub key: u64,
-    /// How many items a scan reads; otherwise 1.
+    /// Number of items to scan, or 1 for other operations.
     pub items: u64,
-    /// Whether a write is sent without a context, and so makes a sibling.
+    /// Whether to write without a causal context, which creates a sibling.
     pub is_blind: bool,
 }
 
-/// The steps of one client.
+/// Generates the sequence of operations for one connection.
 pub struct Steps {
     mix: Mix,
-    /// Whether all scans have the full length.
+    /// Whether every scan reads `MAX_SCAN_LENGTH` items instead of a random number.
     scans_all: bool,
     conflicts: f64,
     keys: Option<Keys>,
@@ -194,8 +194,8 @@ pub struct Steps {
 }
 
 impl Steps {
-    /// Steps over this many items. `conflicts` is the share of writes that are blind; inserts
-    /// become blind updates.
+    /// Creates a generator over `items` keys. `blind_write_ratio` is the fraction of writes without
+    /// a causal context. An insert chosen to be blind becomes an update.
     pub fn new(
         workload: Workload,
         distribution: Distribution,
@@ -207,13 +207,13 @@ impl Steps {
             mix: workload.mix(),
             scans_all: workload == Workload::List,
             conflicts,
-            // A workload of only inserts needs no existing items.
+            // An insert-only workload may start with no items.
             keys: (items > 0).then(|| Keys::new(distribution, items)),
             dice: Dice::from_seed(seed),
         }
     }
 
-    /// The next step, when all keys below `items` exist.
+    /// Generates the next operation, given that all keys below `items` exist.
     pub fn next(&mut self, items: u64) -> Step {
         let drawn = fraction(&mut self.dice);
         let mix = self.mix;
@@ -249,23 +249,23 @@ impl Steps {
     }
 }
 
-/// The inserts that have been answered: readers of the newest items must not run ahead of the
-/// writes. The memory is bounded by the number of inserts that are under way at once.
+/// Tracks the contiguous prefix of completed inserts, so that readers never pick a key whose insert
+/// is still in flight. Memory is bounded by the inserts that complete out of order.
 #[derive(Debug, Default)]
 pub struct Answered {
-    /// All inserts below this have been answered.
+    /// All inserts with a lower key have completed.
     below: u64,
-    /// The answered inserts after the first unanswered one.
+    /// Completed inserts above the watermark.
     beyond: BTreeSet<u64>,
 }
 
 impl Answered {
-    /// Begins when all keys below this one exist.
+    /// Starts with all keys below `watermark` completed.
     pub fn from(below: u64) -> Self {
         Answered { below, beyond: BTreeSet::new() }
     }
 
-    /// Notes an answered insert. Returns the key below which all inserts have been answered.
+    /// Marks an insert as completed and returns the new watermark.
     pub fn take(&mut self, key: u64) -> u64 {
         if key >= self.below {
             self.beyond.insert(key);

@@ -1,13 +1,16 @@
-//! Causal contexts: the writes that a write, a replica or a client has seen.
+//! Causal contexts: the sets of writes that a write, a replica or a client has seen.
 //!
-//! A context is a version vector with a dot cloud: for each actor the highest contiguous counter,
-//! and the counters seen beyond it. Each actor also carries the latest `written_at` among its seen
-//! dots, by which truncation chooses what to forget (Dynamo, section 4.4, cuts the oldest entries).
+//! A context is a version vector with a dot cloud: for each actor, the highest contiguous counter
+//! and any counters above it. Each entry also has the timestamp of the actor's latest write, so
+//! that truncation can drop the oldest entries (Dynamo, section 4.4).
 //!
-//! Promises: [`Context::join`] is commutative, associative and idempotent; a context is always
-//! compact (no dot lies both in the vector and in the cloud, none lies next to its vector), so
-//! equal contexts are equal bytes; keeping the latest `k` actors of a join is itself a join, so
-//! replicas that truncate agree.
+//! Invariants:
+//!
+//! - [`Context::join`] is commutative, associative and idempotent.
+//! - Contexts are compact: no dot in the cloud is covered by the vector or adjacent to it. Equal
+//!   contexts therefore have equal encodings.
+//! - Joining and keeping the latest `k` actors is itself a join, so replicas that truncate still
+//!   converge.
 
 use serde::{Deserialize, Serialize};
 
@@ -16,14 +19,14 @@ use super::once::{MAX_KEYS, is_key};
 use super::sabotage::{Variant, broken};
 use super::sorted::SortedMap;
 
-/// What a context has seen of one actor.
+/// One actor's entry in a causal context: the write counters that have been seen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, Hash)]
 pub struct Seen {
-    /// Every counter from 1 up to this one was seen.
+    /// All counters in `1..=contiguous` have been seen.
     pub contiguous: u64,
-    /// The counters seen beyond it, ascending, none of them `contiguous + 1`.
+    /// Seen counters above `contiguous + 1`, in ascending order.
     pub beyond: Vec<u64>,
-    /// The latest `written_at` of a seen dot of this actor, in microseconds since the Unix epoch.
+    /// Timestamp of the actor's latest seen write, in microseconds since the Unix epoch.
     pub newest_us: u64,
 }
 
@@ -37,7 +40,7 @@ impl Seen {
             && other.beyond.iter().all(|counter| self.covers(*counter))
     }
 
-    /// The highest counter seen.
+    /// Returns the highest counter seen.
     pub fn highest(&self) -> u64 {
         self.beyond.last().copied().unwrap_or(self.contiguous)
     }
@@ -56,7 +59,7 @@ impl Seen {
         }
     }
 
-    /// Takes in what the other has seen. Returns whether anything changed here.
+    /// Merges the counters of `other` into `self`. Returns whether `self` changed.
     fn join(&mut self, other: &Seen) -> bool {
         let mut changed = other.newest_us > self.newest_us || other.contiguous > self.contiguous;
         self.newest_us = self.newest_us.max(other.newest_us);
@@ -75,7 +78,7 @@ impl Seen {
         changed
     }
 
-    /// Moves counters that have become contiguous out of the cloud.
+    /// Moves counters that have become contiguous from the dot cloud into the version vector entry.
     fn compact(&mut self) {
         let mut keep_from = 0;
         for &counter in &self.beyond {
@@ -90,7 +93,8 @@ impl Seen {
         self.beyond.drain(..keep_from);
     }
 
-    /// Whether the fields obey their descriptions; decoders check this for bytes from outside.
+    /// Returns whether the entry is non-empty, sorted and compact. Decoders use this to validate
+    /// untrusted input.
     fn is_well_formed(&self) -> bool {
         let ascending = self.beyond.windows(2).all(|pair| pair[0] < pair[1]);
         let apart = self
@@ -101,34 +105,35 @@ impl Seen {
     }
 }
 
-/// A causal context: a compact set of dots.
+/// A causal context: a set of dots, stored as a version vector with a dot cloud.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, Hash)]
 pub struct Context {
     seen: SortedMap<Actor, Seen>,
 }
 
 impl Context {
-    /// The context of a client or replica that has seen nothing.
+    /// Creates an empty context.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Whether the context has seen nothing.
+    /// Returns whether the context covers no writes.
     pub fn is_empty(&self) -> bool {
         self.seen.is_empty()
     }
 
-    /// Whether the context has seen this write.
+    /// Returns whether the context includes the write `dot`.
     pub fn covers(&self, dot: Dot) -> bool {
         self.seen.get(&dot.actor).is_some_and(|seen| seen.covers(dot.counter))
     }
 
-    /// Whether this context has seen everything that `other` has, except this one write.
+    /// Returns whether this context covers every write in `other`, ignoring `dot`.
     pub fn covers_all_but(&self, dot: Dot, other: &Context) -> bool {
         other.seen.iter().all(|(actor, theirs)| {
             let mine = self.seen.get(actor);
             if *actor != dot.actor {
-                // A key names no version, and later ones may have taken its place here.
+                // Ignore a missing idempotency key: it identifies no version and may have been
+                // evicted.
                 return mine.map_or(is_key(*actor), |mine| mine.covers_all(theirs));
             }
             let mut mine = mine.cloned().unwrap_or_default();
@@ -137,17 +142,18 @@ impl Context {
         })
     }
 
-    /// The clients' keys that came with writes. They sort before all nodes.
+    /// Returns the entries that record idempotency keys. They sort before all node entries.
     pub fn keys(&self) -> impl Iterator<Item = (Actor, &Seen)> {
         self.iter().take_while(|(actor, _)| is_key(*actor))
     }
 
-    /// Whether a write came with a client's key.
+    /// Returns whether the context records any idempotency key.
     pub fn has_keys(&self) -> bool {
         self.keys().next().is_some()
     }
 
-    /// The client's key whose last write has this time; none if there are several.
+    /// Returns the idempotency key last used at `written_at_us`, or `None` unless exactly one
+    /// matches.
     pub fn only_key_of(&self, written_at_us: u64) -> Option<Actor> {
         let mut keys = self
             .seen
@@ -157,14 +163,14 @@ impl Context {
         keys.next().is_none().then_some(*actor)
     }
 
-    /// Adds one write, made at `written_at_us`.
+    /// Adds a write and its timestamp to the context.
     pub fn add(&mut self, dot: Dot, written_at_us: u64) {
         let seen = self.seen.get_or_default(dot.actor);
         seen.add(dot.counter);
         seen.newest_us = seen.newest_us.max(written_at_us);
     }
 
-    /// Adds everything that `other` has seen. Returns whether any of it was new.
+    /// Merges `other` into this context. Returns whether this context changed.
     pub fn join(&mut self, other: &Context) -> bool {
         let mut changed = false;
         for (actor, theirs) in other.seen.iter() {
@@ -179,13 +185,13 @@ impl Context {
         changed
     }
 
-    /// The same context for an expired item: it covers the same writes, but differs from the
-    /// context that the item had before.
+    /// Returns the context to report once the item has expired. It covers the same writes, but has
+    /// a later timestamp so that it compares unequal.
     #[must_use]
     pub fn ended(&self) -> Self {
         let newest_us = self.newest_us();
         let mut ended = self.clone();
-        // The times of clients' keys identify them, so only those of nodes may change.
+        // Idempotency keys are looked up by timestamp, so only a node's timestamp may change.
         let nodes = ended.seen.iter().map(|(actor, _)| *actor);
         let last = nodes.filter(|actor| !is_key(*actor)).max();
         if let Some(seen) = last.and_then(|node| ended.seen.get_mut(&node)) {
@@ -194,44 +200,42 @@ impl Context {
         ended
     }
 
-    /// The highest seen counter of the actor, 0 if none was seen.
+    /// Returns the actor's highest seen counter, or 0 for an unknown actor.
     pub fn highest(&self, actor: Actor) -> u64 {
         self.seen.get(&actor).map_or(0, Seen::highest)
     }
 
-    /// The latest `written_at` of the actor's seen writes, 0 if none was seen.
+    /// Returns the timestamp of the actor's latest seen write, or 0 for an unknown actor.
     pub fn newest_of(&self, actor: Actor) -> u64 {
         self.seen.get(&actor).map_or(0, |seen| seen.newest_us)
     }
 
-    /// The latest `written_at` of all seen writes, 0 if none was seen.
+    /// Returns the timestamp of the latest seen write, or 0 if the context is empty.
     pub fn newest_us(&self) -> u64 {
         self.seen.values().map(|seen| seen.newest_us).max().unwrap_or(0)
     }
 
-    /// The actors and what was seen of each, in the order of the actors.
+    /// Iterates over the actors and their counters, ordered by actor.
     pub fn iter(&self) -> impl Iterator<Item = (Actor, &Seen)> {
         self.seen.iter().map(|(actor, seen)| (*actor, seen))
     }
 
-    /// How many actors the context names.
+    /// Returns the number of actors, including idempotency keys.
     pub fn len(&self) -> usize {
         self.seen.len()
     }
 
-    /// An upper estimate of the encoded size in bytes: a number takes ten at most, an actor
-    /// sixteen.
+    /// Returns an upper bound on the encoded size: at most 10 bytes per integer and 16 per actor.
     pub fn room_bytes(&self) -> usize {
         let seen = self.seen.values();
         seen.fold(10, |room, seen| room + 46 + 10 * seen.beyond.len())
     }
 
-    /// Forgets all actors but the `max_actors` with the latest (time, actor), and those for which
-    /// `live` holds. Keys of clients count separately, up to [`MAX_KEYS`], so that they do not push
-    /// out the nodes that mint.
+    /// Drops all but the `max_actors` most recent actors, except those for which `is_live` is true.
+    /// Idempotency keys have their own limit, [`MAX_IDEMPOTENCY_KEYS`], so they never evict nodes.
     ///
-    /// The order is by a time that only grows, and ties are broken by the actor. So all replicas
-    /// agree, whatever path the entries took.
+    /// Actors are ranked by a monotonically increasing timestamp, then by id, so all replicas keep
+    /// the same entries regardless of merge order.
     pub fn truncate(&mut self, max_actors: usize, live: impl Fn(Actor) -> bool) {
         if self.seen.len() <= max_actors && self.keys().count() <= MAX_KEYS {
             return;
@@ -250,10 +254,10 @@ impl Context {
         }
     }
 
-    /// Forgets the lowest counters of clouds that hold more than `max_beyond`.
+    /// Drops the lowest counters of each dot cloud that has more than `max_dots`.
     ///
-    /// This is for tokens only: a client that writes again and again without ever reading collects
-    /// one dot per write, and all but the last were superseded long ago.
+    /// Use this only for context tokens. A client that keeps writing without reading accumulates
+    /// one dot per write, and all but the last are long superseded.
     pub fn shorten_clouds(&mut self, max_beyond: usize) {
         for seen in self.seen.values_mut() {
             let excess = seen.beyond.len().saturating_sub(max_beyond);
@@ -261,7 +265,8 @@ impl Context {
         }
     }
 
-    /// Whether this module could have made the context; decoders check this for bytes from outside.
+    /// Returns whether all entries satisfy their invariants. Decoders use this to validate
+    /// untrusted input.
     pub fn is_well_formed(&self) -> bool {
         self.seen.values().all(Seen::is_well_formed)
     }
@@ -299,7 +304,7 @@ mod tests {
         prop::collection::btree_set((0u64..4, 1u64..8).prop_map(|(a, c)| dot(a, c)), 0..16)
     }
 
-    /// A dot's time, which depends only on the dot, as for real dots.
+    /// Derives a timestamp from the dot, so that each dot always has the same one.
     fn time(dot: &Dot) -> u64 {
         dot.counter * 10 + dot.actor.node.0
     }
@@ -319,7 +324,6 @@ mod tests {
     }
 
     proptest! {
-        /// The context of an expired item covers the same writes as before, but is a different one.
         #[test]
         fn an_end_changes_a_context_and_what_it_covers_stays(dots in dots()) {
             let before = context(&dots);
@@ -332,7 +336,6 @@ mod tests {
             }
         }
 
-        /// A context is a set of dots: every operation gives the same result as on a plain set.
         #[test]
         fn a_context_is_a_set_of_dots(a in dots(), b in dots()) {
             let union: BTreeSet<Dot> = a.union(&b).copied().collect();
@@ -347,7 +350,7 @@ mod tests {
             }
         }
 
-        /// Truncating before a join, after it, or on both sides gives one answer.
+        /// Truncating before a join, after it, or both gives the same result.
         #[test]
         fn truncation_is_a_join(a in dots(), b in dots(), c in dots(), keep in 1usize..4) {
             let cut = |mut context: Context| {

@@ -1,9 +1,9 @@
-//! Dots: the unique names of single writes.
+//! Dots: unique `(actor, counter)` ids of writes.
 //!
-//! Promises: a dot is minted only once (`replica.rs` has the rules for that), dots are totally
-//! ordered, and their order is the same on every node and inside reconcilers. From *Dotted Version
-//! Vectors* (Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2010), with the per-key actor epochs
-//! that Riak 2.1 introduced after its issue kv679.
+//! Guarantees: no dot is issued twice (see [`crate::replica`]), and dots have the same total order
+//! on every node and inside reconcilers. Based on *Dotted Version Vectors* (Preguiça, Baquero,
+//! Almeida, Fonte, Gonçalves, 2010), with the per-key actor epochs that Riak 2.1 introduced to fix
+//! its issue kv679.
 
 use std::fmt;
 
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use super::id::NodeId;
 
-/// A random number that distinguishes one run of an actor's counter from another.
+/// A random number that a node picks whenever it restarts its write counter for an item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Epoch(pub u64);
 
@@ -21,8 +21,8 @@ impl fmt::Debug for Epoch {
     }
 }
 
-/// The minter of dots: a node, for one item, in one epoch. A node that lost its memory of an item
-/// mints under a new epoch, so its counter may safely begin again.
+/// A version vector actor: a node in one epoch, scoped to one item. A node that has lost its
+/// counter for an item picks a new epoch, so it can safely count from 1 again.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Actor {
     pub node: NodeId,
@@ -30,7 +30,7 @@ pub struct Actor {
 }
 
 impl Actor {
-    /// The sixteen bytes that reconcilers see: they sort as actors do.
+    /// Returns the order-preserving 16-byte encoding that is passed to reconcilers.
     pub fn to_bytes(self) -> [u8; 16] {
         let mut bytes = [0; 16];
         bytes[..8].copy_from_slice(&self.node.0.to_be_bytes());
@@ -38,7 +38,7 @@ impl Actor {
         bytes
     }
 
-    /// The actor with these bytes.
+    /// Decodes the output of [`Actor::to_bytes`].
     pub fn from_bytes(bytes: [u8; 16]) -> Self {
         let both = u128::from_be_bytes(bytes);
         Actor { node: NodeId((both >> 64) as u64), epoch: Epoch(both as u64) }
@@ -51,8 +51,7 @@ impl fmt::Debug for Actor {
     }
 }
 
-// Epochs are random, so a variable-length integer would only make them longer:
-// an actor travels as its sixteen bytes.
+// Serialize as 16 fixed bytes: epochs are random, so varints would be longer.
 impl Serialize for Actor {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.to_bytes().serialize(serializer)
@@ -65,7 +64,7 @@ impl<'de> Deserialize<'de> for Actor {
     }
 }
 
-/// The name of one write. Counters begin at 1.
+/// The unique id of a write. Counters start at 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Dot {
     pub actor: Actor,

@@ -1,13 +1,13 @@
-//! The expiry of items.
+//! Item expiry (TTL).
 //!
-//! The end of a value is part of its version, so replicas agree on it, and none drops a row because
-//! of its own clock. (Riak's replicas did, and their trees sent the row back.) Readers do not find
-//! an item any more when the last of its values has ended, by the clock that the members share
-//! ([`SharedClock`]). The stored rows go later, see `repair/expired_items.rs`.
+//! The expiry time is part of each version, so replicas agree on it, and none deletes a row based
+//! on its local clock. (Riak's replicas did, and anti-entropy restored the row.) An item becomes
+//! invisible once all its values have expired according to the [`ClusterClock`]. A background task
+//! removes the rows later.
 //!
-//! Promises: nothing that ended comes back. A write to an expired item replaces what it finds, and
-//! records since when the item exists anew. Replicas may still hold other values that had ended by
-//! then and that the write never saw: they drop them when they get the write.
+//! Guarantees: an expired value is never resurrected. A write to an expired item supersedes the
+//! existing versions and records when the item was re-created. A replica that receives the write
+//! drops all values that had expired by then, even those that the write did not see.
 
 use serde::{Deserialize, Serialize};
 
@@ -15,46 +15,45 @@ use super::dot::Dot;
 use super::siblings::SiblingSet;
 use super::time::Now;
 
-/// The time of the end of something that does not end.
+/// Sentinel expiry time of a value that never expires.
 pub const NEVER_US: u64 = u64::MAX;
-/// The shortest time that a table may give its items, in milliseconds.
+/// Minimum TTL that a table can set, in milliseconds.
 pub const MIN_EXPIRE_AFTER_MS: u64 = 1_000;
-/// The latest possible end, in milliseconds from now: a hundred years. A later one is most likely a
-/// time in other units.
+/// Maximum TTL, in milliseconds: 100 years. A larger value is most likely in the wrong unit.
 pub const MAX_EXPIRE_AFTER_MS: u64 = 36_525 * 24 * 3_600 * 1_000;
 
-/// The end of a version's value.
+/// Expiry metadata stored with a version.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Expiry {
-    /// When the value ends, in microseconds since the Unix epoch; or [`NEVER_US`].
+    /// Expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
     pub at_us: u64,
-    /// Since when the item exists without a break, in the same unit; 0 if the coordinator did not
-    /// know the time. The write replaces what had ended by then.
+    /// When the item was created or re-created, in microseconds since the Unix epoch; 0 if the
+    /// coordinator did not know the time. The write supersedes all values that had expired by then.
     pub since_us: u64,
 }
 
-/// When an item ends by itself, in microseconds since the Unix epoch; none if it does not. That
-/// depends on what its table makes of several versions.
+/// An item's two candidate expiry times, in microseconds since the Unix epoch. The table's conflict
+/// resolution decides which one applies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Ends {
-    /// When the last of its values ends.
+    /// Latest expiry time among the item's values; `None` if it has no value or one that never
+    /// expires.
     pub last_us: Option<u64>,
-    /// When its last write ends, if that is a value with an end.
+    /// Expiry time of the most recent write; `None` if that write is a tombstone or has no TTL.
     pub written_last_us: Option<u64>,
 }
 
-/// What the end of an item depends on in one of its versions.
+/// The fields of one version that determine the item's expiry time.
 #[derive(Clone, Copy, Debug)]
 pub struct Ending {
-    /// When the version was written, and the dot by which reconcilers know it: the greatest pair is
-    /// the last write.
+    /// The version's timestamp and effective dot. The greatest pair wins under last-write-wins.
     pub written: (u64, Dot),
-    /// When its value ends, or [`NEVER_US`]; none if the version has no value.
+    /// Expiry time of the value, or [`NEVER_EXPIRES_US`]; `None` for a tombstone.
     pub at_us: Option<u64>,
 }
 
 impl Ends {
-    /// The ends of an item with these versions.
+    /// Computes an item's expiry times from its versions.
     pub fn of(versions: impl Iterator<Item = Ending>) -> Self {
         let (mut last_us, mut last_write) = (None, None::<Ending>);
         for version in versions {
@@ -70,15 +69,16 @@ impl Ends {
         }
     }
 
-    /// When readers do not find the item any more.
+    /// Returns when the item becomes invisible to readers, or `None` if it never expires.
     pub fn at_us(&self, last_write_wins: bool) -> Option<u64> {
         let last_write_us = self.written_last_us.filter(|_| last_write_wins);
         last_write_us.or(self.last_us)
     }
 }
 
-/// The end of the value that a module makes of an item: the latest end of its versions, and none if
-/// one of them has none. Where the last write wins, that write's end applies.
+/// Returns the expiry for the result of merging an item's siblings: the latest among them, or the
+/// winner's under last-write-wins. Returns `None` if the item is absent or no sibling has expiry
+/// metadata.
 pub fn folded(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> {
     let mut versions = set.siblings().map(|(_, version)| version);
     let has_expiry = versions.any(|version| version.expires.is_some());
@@ -87,29 +87,29 @@ pub fn folded(set: &SiblingSet, last_write_wins: bool) -> Option<Expiry> {
     (has_expiry && !set.is_absent()).then_some(Expiry { at_us, since_us })
 }
 
-/// The shared time of the members: the median of their clocks, so that a single wrong clock ends
-/// nothing. Between two updates it advances with this node's monotonic time.
+/// The median of the members' wall clocks, so that a single wrong clock cannot expire items.
+/// Between updates it advances with the local monotonic clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SharedClock {
-    /// What to add to the monotonic time, in microseconds; none before this node has heard from
-    /// another member.
+    /// Offset from the monotonic clock, in microseconds; `None` until another member has reported
+    /// its time.
     base_us: Option<i64>,
 }
 
 impl SharedClock {
-    /// Sets the clock, if this node has heard from another member.
+    /// Updates the offset. `None` keeps the previous one.
     pub fn set(&mut self, base_us: Option<i64>) {
         self.base_us = base_us.or(self.base_us);
     }
 
-    /// The time in microseconds since the Unix epoch. While it is unknown this is 0, so that
-    /// nothing counts as expired.
+    /// Returns the cluster time in microseconds since the Unix epoch. Returns 0 while it is
+    /// unknown, so that nothing expires.
     pub fn at(&self, now: Now) -> u64 {
         self.base_us.map_or(0, |base_us| monotonic_us(now).saturating_add(base_us).max(0) as u64)
     }
 }
 
-/// How far the wall clock is ahead of the monotonic time, in microseconds.
+/// Returns the wall clock's offset from the monotonic clock, in microseconds.
 pub fn base_us(now: Now) -> i64 {
     (now.wall_us as i64).saturating_sub(monotonic_us(now))
 }
@@ -118,9 +118,9 @@ fn monotonic_us(now: Now) -> i64 {
     (now.monotonic_ms as i64).saturating_mul(1_000)
 }
 
-/// A length of time as people write it, in milliseconds: `30d`, `12h`, `1h 30m`. Units may be
-/// spelled out, in upper or lower case; but a single `M` is refused, because it could mean minutes
-/// or months.
+/// Parses a duration such as `30d`, `12h` or `1h 30m` into milliseconds. Units are case-insensitive
+/// and may be spelled out. Returns `None` for invalid input, including a bare `M`, which could mean
+/// minutes or months.
 pub fn span_ms(text: &str) -> Option<u64> {
     let mut units = text.split(|char: char| !char.is_ascii_alphabetic());
     if units.any(|unit| unit == "M") {
@@ -130,7 +130,8 @@ pub fn span_ms(text: &str) -> Option<u64> {
     Some(u64::try_from(span.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// A length of time as [`span_ms`] reads it, in the largest unit that needs no fraction.
+/// Formats a duration in the largest unit that divides it evenly. The inverse of
+/// [`parse_duration_ms`].
 pub fn span_text(ms: u64) -> String {
     const UNITS: [(u64, &str); 4] =
         [(86_400_000, "d"), (3_600_000, "h"), (60_000, "m"), (1_000, "s")];
@@ -200,13 +201,13 @@ mod tests {
         let (never, deleted) = ((2, true, None), (3, false, None));
         assert_eq!(ends(&[long, never], false), Some(NEVER_US));
         assert_eq!(ends(&[(1, true, None), never], false), None);
-        // The older write ends later, but the last write decides.
+        // The older write expires later, but last-write-wins uses the newer write's expiry.
         assert_eq!(ends(&[(1, true, None), short], true), Some(10));
         assert_eq!(ends(&[(1, true, None), short], false), Some(NEVER_US));
-        // Of two writes at the same time, the one with the greater dot is the last.
+        // On equal timestamps, the write with the greater dot wins.
         assert_eq!(ends(&[(2, true, Some(90)), short], true), Some(10));
         assert_eq!(ends(&[short, (2, true, Some(90))], true), Some(90));
-        // Deletions have no end, but the values that they hide still have one.
+        // A tombstone has no expiry time, but the values that it hides still expire.
         assert_eq!(ends(&[long, deleted], true), Some(90));
         assert_eq!(ends(&[deleted], true), None);
     }

@@ -1,7 +1,7 @@
-//! Ids: nodes, tables, items, positions on the ring, and the bytes that keep items in order.
+//! Node, table and cluster ids, ring positions, and the order-preserving encoding of item keys.
 //!
-//! Promises: every id is a newtype, cheap to copy or clone, totally ordered, and means the same on
-//! every node. Nothing here is random: the machine makes new random ids with its dice.
+//! Every id is a totally ordered newtype that is cheap to clone and means the same on every node.
+//! Random ids come from the state machine's RNG, not from this module.
 
 use std::borrow::{Borrow, Cow};
 use std::fmt;
@@ -10,15 +10,15 @@ use std::sync::Arc;
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
 
-/// The longest partition key, in bytes (DynamoDB's limit).
+/// Maximum size of a partition key (DynamoDB's limit).
 pub const MAX_PARTITION_KEY_BYTES: usize = 2048;
-/// The longest sort key, in bytes (DynamoDB's limit).
+/// Maximum size of a sort key (DynamoDB's limit).
 pub const MAX_SORT_KEY_BYTES: usize = 1024;
 
-/// Most encoded keys are no longer than this, in bytes.
+/// Encoded keys up to this size are built on the stack.
 const SHORT_KEY_BYTES: usize = 128;
 
-/// The first eight bytes of an MD5, big endian: this turns names into ids of a fixed size.
+/// Hashes `parts` to a fixed-size id: the first 8 bytes of their MD5, big-endian.
 fn md5_u64(parts: &[&[u8]]) -> u64 {
     let mut hash = Md5::new();
     for part in parts {
@@ -30,17 +30,16 @@ fn md5_u64(parts: &[&[u8]]) -> u64 {
     u64::from_be_bytes(first)
 }
 
-/// A node's id, the hash of its configured name: a wiped node comes back with the same id, and dots
-/// stay small. If two names have the same hash, the second node is refused when it asks to join.
+/// A node's id: the hash of its configured name, so a wiped node keeps its id and dots stay small.
+/// On a hash collision, the second node's join request is rejected.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct NodeId(pub u64);
 
 impl NodeId {
-    /// No node. In a message that goes to an address alone, it represents the node that listens
-    /// there.
+    /// Placeholder id. In a message sent to a bare address, it means whichever node listens there.
     pub const NOBODY: NodeId = NodeId(0);
 
-    /// The id of the node with this name.
+    /// Derives a node's id from its name.
     pub fn of(name: &str) -> Self {
         NodeId(md5_u64(&[b"node\0", name.as_bytes()]))
     }
@@ -58,14 +57,14 @@ impl fmt::Display for NodeId {
     }
 }
 
-/// The id of one life of a table: a table that was deleted and made again under its old name has
-/// another id and shares nothing with the old one. The id follows from the name and the number of
-/// the life, so that two nodes that create the same table at once create one table.
+/// The id of one generation of a table. A table that is dropped and re-created gets a new id and
+/// shares no data with its predecessor. The id is derived from the name and generation, so
+/// concurrent creation on two nodes yields a single table.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TableId(pub u64);
 
 impl TableId {
-    /// The id of the `generation`th life of the table with this name.
+    /// Derives a table's id from its name and generation.
     pub fn of(name: &str, generation: u64) -> Self {
         TableId(md5_u64(&[b"table\0", name.as_bytes(), b"\0", &generation.to_be_bytes()]))
     }
@@ -77,7 +76,7 @@ impl fmt::Debug for TableId {
     }
 }
 
-/// The id of a cluster, a random number from its founder. It is part of every handshake, so two
+/// A random id chosen at cluster bootstrap. Every handshake includes it, so nodes of different
 /// clusters never mix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ClusterId(pub u64);
@@ -94,7 +93,7 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// A partition of the ring, `0..Q`.
+/// The index of a ring partition, in `0..Q` for a ring of Q partitions.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Default,
 )]
@@ -106,7 +105,7 @@ pub struct Partition(pub u32);
 pub struct Position(pub u128);
 
 impl Position {
-    /// The position of an item of `table` (its name) with this partition key.
+    /// Hashes a table name and partition key to a ring position.
     pub fn of(table: &str, partition_key: &[u8]) -> Self {
         let mut hash = Md5::new();
         hash.update(table.as_bytes());
@@ -117,9 +116,9 @@ impl Position {
         Position(u128::from_be_bytes(bytes))
     }
 
-    /// The partition that the position falls into: its top bits.
+    /// Returns the partition that contains this position, given by its top bits.
     ///
-    /// `partitions` is a power of two, at most 2^31.
+    /// `partitions` must be a power of two, at most 2^31.
     pub fn partition(self, partitions: u32) -> Partition {
         debug_assert!(partitions.is_power_of_two());
         let bits = partitions.trailing_zeros();
@@ -139,10 +138,9 @@ impl fmt::Display for Position {
     }
 }
 
-/// An item's key in the order of the stores: the table id, then the partition key with every zero
-/// byte escaped and a terminator after it, then the sort key.
+/// An item's key in the order-preserving encoding that stores use.
 ///
-/// Layout (the tuple encoding of FoundationDB, for one nested string):
+/// The partition key is escaped and terminated as in FoundationDB's tuple encoding:
 ///
 /// ```text
 /// ┌──────────────┬───────────────────────────────┬───────┬──────────┐
@@ -151,13 +149,13 @@ impl fmt::Display for Position {
 /// └──────────────┴───────────────────────────────┴───────┴──────────┘
 /// ```
 ///
-/// Comparing encodings compares (table, partition key, sort key), so the items of one partition key
-/// lie together in the order of their sort keys. An item without a sort key has an empty one, which
-/// a client cannot give.
+/// Byte order equals (table, partition key, sort key) order, so items with the same partition key
+/// are contiguous and ordered by sort key. A missing sort key is encoded as empty; clients cannot
+/// supply an empty one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ItemKey(Arc<[u8]>);
 
-/// Keys compare as their bytes do.
+/// Allows map lookups by byte slice, since keys compare like their encodings.
 impl Borrow<[u8]> for ItemKey {
     fn borrow(&self) -> &[u8] {
         &self.0
@@ -165,7 +163,7 @@ impl Borrow<[u8]> for ItemKey {
 }
 
 impl ItemKey {
-    /// Encodes a key. The caller has checked the lengths.
+    /// Encodes a key. The caller must have validated the lengths.
     pub fn new(table: TableId, partition_key: &[u8], sort_key: Option<&[u8]>) -> Self {
         debug_assert!((1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key.len()));
         debug_assert!(sort_key.is_none_or(|key| (1..=MAX_SORT_KEY_BYTES).contains(&key.len())));
@@ -173,7 +171,7 @@ impl ItemKey {
         let length = 8 + partition_key.len() + 2 + sort_key.len();
         let mut short = [0; SHORT_KEY_BYTES];
         if length <= SHORT_KEY_BYTES && !partition_key.contains(&0) {
-            // Nearly all keys are short: they are put together on the stack, and copied once.
+            // Fast path: build a short key on the stack and copy it once.
             let (table_id, rest) = short.split_at_mut(8);
             table_id.copy_from_slice(&table.0.to_be_bytes());
             let (first, rest) = rest.split_at_mut(partition_key.len());
@@ -195,15 +193,15 @@ impl ItemKey {
         ItemKey(bytes.into())
     }
 
-    /// A key below all those of the table, and above those of tables with smaller ids: the place
-    /// from which to read the table. None for the table with the smallest possible id.
+    /// Returns the greatest key that sorts before `table`, as an exclusive start for scanning it.
+    /// Returns `None` for table id 0.
     pub fn before_table(table: TableId) -> Option<Self> {
         let lesser = TableId(table.0.checked_sub(1)?);
         let last = [0xff; MAX_PARTITION_KEY_BYTES];
         Some(ItemKey::new(lesser, &last, Some(&[0xff; MAX_SORT_KEY_BYTES])))
     }
 
-    /// Reads bytes that claim to be an encoded key; `None` if they are not one.
+    /// Validates an encoded key. Returns `None` if it is malformed or exceeds the size limits.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let (partition_key, sort_key) = Self::lengths(bytes)?;
         let allowed = (1..=MAX_PARTITION_KEY_BYTES).contains(&partition_key)
@@ -211,8 +209,8 @@ impl ItemKey {
         allowed.then(|| ItemKey(bytes.into()))
     }
 
-    /// The lengths of the partition key and the sort key in these bytes; `None` if they encode no
-    /// key. This runs for each message about an item.
+    /// Returns the unescaped lengths of the partition key and sort key, or `None` if the encoding
+    /// is invalid. Hot path: runs for every message that carries a key.
     fn lengths(bytes: &[u8]) -> Option<(usize, usize)> {
         let mut rest = bytes.get(8..)?;
         let mut partition_key = 0;
@@ -228,19 +226,19 @@ impl ItemKey {
         }
     }
 
-    /// The encoded bytes.
+    /// Returns the encoded key.
     pub fn as_bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// The table that the item belongs to.
+    /// Returns the id of the item's table.
     pub fn table(&self) -> TableId {
         let mut id = [0; 8];
         id.copy_from_slice(&self.0[..8]);
         TableId(u64::from_be_bytes(id))
     }
 
-    /// Table, partition key and sort key.
+    /// Decodes the key into table id, partition key and sort key.
     pub fn parts(&self) -> (TableId, Vec<u8>, Option<Vec<u8>>) {
         self.parts_checked().expect("an ItemKey is checked when it is made")
     }
@@ -361,7 +359,7 @@ mod tests {
         fn any_bytes_decode_or_are_refused(
             bytes in prop::collection::vec(prop_oneof![any::<u8>(), 0u8..2, Just(0xff)], 0..40),
         ) {
-            // If the bytes have parts, they are a key, unless the partition key is empty.
+            // Bytes that parse are a valid key unless the partition key is empty.
             let key = ItemKey(bytes[..].into());
             let parts = key.parts_checked();
             let is_key = parts.is_some_and(|(_, partition_key, _)| !partition_key.is_empty());

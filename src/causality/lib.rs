@@ -1,13 +1,14 @@
-//! What an item is, and how it changes.
+//! Causality tracking and the replicated state of an item in an eventual table.
 //!
-//! Every write gets a unique name, its [`dot`]. A causal [`context`] says which writes a client, a
-//! replica or a write has seen. An item is a set of [`siblings`] with the context of all writes
-//! that were ever seen of it, and a [`replica`] changes it one step at a time. The sources are
-//! dotted version vectors (Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2010) and delta-state
-//! CRDTs (Almeida, Shoker, Baquero, 2016).
+//! Every write has a unique id, its [`dot`]. A causal [`context`] is the set of writes that a
+//! client, a replica or another write has seen. An item consists of its concurrent versions
+//! ([`siblings`]) and a context that covers all of its known writes. A [`replica`] applies
+//! mutations to that state one at a time. The design follows dotted version vectors (Preguiça,
+//! Baquero, Almeida, Fonte, Gonçalves, 2010) and delta-state CRDTs (Almeida, Shoker, Baquero,
+//! 2016).
 //!
-//! Promises: nothing here does I/O, asks for the time or makes random numbers; two replicas of an
-//! item that have seen the same are equal, byte for byte ([`mod@format`]).
+//! Guarantees: this crate does no I/O, reads no clock and generates no random numbers. Replicas
+//! that have seen the same writes encode to identical bytes ([`mod@format`]).
 
 pub mod context;
 pub mod dot;

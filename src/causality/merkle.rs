@@ -1,16 +1,16 @@
-//! Merkle trees over the items of a partition (Dynamo, section 4.7), which every write updates.
+//! Per-partition Merkle trees (Dynamo, section 4.7), updated incrementally on every write.
 //!
-//! A tree has a fixed number of buckets, its width; an item's key decides into which of them it
-//! falls. A bucket is the sum of its items' leaf hashes, and every node above it the sum of its
-//! sixteen children, modulo 2^128. Sums do not depend on the order, so a change of one item changes
-//! one cell in each level, whatever else is in the tree (the incremental hash of Bellare and
-//! Micciancio, 1997; here it protects against accidents, not against forgery). Promises: two trees
-//! of one width with the same leaves are the same, whatever changes led there; reading the root
-//! costs nothing; a tree never needs its items.
+//! A tree has a fixed number of buckets, its width, and items are assigned to buckets by key hash.
+//! A bucket's hash is the sum of its items' leaf hashes, and an inner node's hash is the sum of its
+//! 16 children, modulo 2^128. Addition is commutative, so changing an item updates one node per
+//! level. This is the incremental hash of Bellare and Micciancio (1997), used here to detect
+//! accidental divergence, not tampering.
 //!
-//! Width: the buckets of all partitions together number 2^20, so that a node's trees take some 17
-//! MiB at most for each number of replicas that its tables have, and a bucket of a node with a
-//! million items holds about one of them.
+//! Guarantees: trees with the same width and leaves are equal, regardless of update order. Reading
+//! the root is O(1), and no operation reads the items.
+//!
+//! All partitions together have up to 2^20 buckets. A node's trees therefore take at most about 17
+//! MiB per replication factor in use, and with a million items a bucket holds about one.
 
 use md5::{Digest, Md5};
 use serde::{Deserialize, Serialize};
@@ -18,20 +18,21 @@ use serde::{Deserialize, Serialize};
 use super::id::ItemKey;
 use super::siblings::StateHash;
 
-/// How many children a node of a tree has.
+/// Number of children of an inner tree node.
 pub const FANOUT: u32 = 16;
-/// The most buckets of a tree: 16³.
+/// Maximum number of buckets per tree: 16³.
 pub const MAX_WIDTH: u32 = 4096;
-/// The fewest buckets: with 65,536 partitions and a million items, a bucket still holds one item.
+/// Minimum number of buckets per tree. With 65,536 partitions and a million items, a bucket still
+/// holds about one item.
 pub const MIN_WIDTH: u32 = 16;
-/// About how many buckets the trees of all partitions have together.
+/// Budget for the number of buckets across all partitions.
 const BUCKETS_IN_ALL: u32 = 1 << 20;
 
-/// The sum of some leaves' hashes.
+/// The hash of a Merkle tree node: the wrapping sum of the leaf hashes below it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct Sum(pub u128);
 
-// A sum is as good as random, so its sixteen bytes are shorter than a variable-length integer.
+// Serialize as 16 fixed bytes: hashes are uniformly distributed, so varints would be longer.
 impl Serialize for Sum {
     fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         self.0.to_be_bytes().serialize(serializer)
@@ -44,7 +45,8 @@ impl<'de> Deserialize<'de> for Sum {
     }
 }
 
-/// How many buckets each tree of a ring with this many partitions has: a power of [`FANOUT`].
+/// Returns the number of buckets per tree for a ring of this many partitions. Always a power of
+/// [`FANOUT`].
 pub fn width(partitions: u32) -> u32 {
     let mut width = MAX_WIDTH;
     while width > MIN_WIDTH && width.saturating_mul(partitions) > BUCKETS_IN_ALL {
@@ -63,35 +65,34 @@ fn digest(parts: &[&[u8]]) -> u128 {
     u128::from_be_bytes(bytes)
 }
 
-/// The bucket that an item falls into, in a tree of this width.
+/// Returns the index of the key's bucket in a tree with `width` buckets.
 pub fn bucket_of(key: &ItemKey, width: u32) -> u32 {
     (digest(&[key.as_bytes()]) % u128::from(width)) as u32
 }
 
-/// What an item adds to its bucket: a hash of its key and its state's hash, which covers its
-/// context and dots.
+/// Hashes an item's key hash together with its state hash, which covers its context and dots.
 fn leaf(key: u128, state: StateHash) -> u128 {
     digest(&[&key.to_be_bytes(), &state.0])
 }
 
-/// The tree of the items of one partition.
+/// The Merkle tree of one partition.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Tree {
-    /// All levels, the root first: 1, 16, 256, … up to the buckets. They lie in one piece, because
-    /// a change goes through all levels, and each access to other memory costs more than the sum.
+    /// Node hashes in level order, root first. They share one allocation because an update touches
+    /// every level and cache misses dominate its cost.
     cells: Box<[u128]>,
-    /// How many levels there are below the root.
+    /// Number of levels below the root.
     depth: u32,
     items: u64,
 }
 
-/// The place where a level begins: after 1 + 16 + … cells.
+/// Returns the index of a level's first node in the level-order array.
 fn level_begin(level: u32) -> usize {
     (FANOUT.pow(level) - 1) as usize / (FANOUT - 1) as usize
 }
 
 impl Tree {
-    /// The tree of a partition without items.
+    /// Creates an empty tree with `width` buckets.
     pub fn new(width: u32) -> Self {
         debug_assert!(
             width.is_power_of_two() && width.trailing_zeros().is_multiple_of(4) && width > 0
@@ -100,32 +101,32 @@ impl Tree {
         Tree { cells: vec![0; level_begin(depth + 1)].into(), depth, items: 0 }
     }
 
-    /// How many buckets the tree has.
+    /// Returns the number of buckets.
     pub fn width(&self) -> u32 {
         FANOUT.pow(self.depth)
     }
 
-    /// How many items the tree covers.
+    /// Returns the number of items in the tree.
     pub fn items(&self) -> u64 {
         self.items
     }
 
-    /// The sum of all items.
+    /// Returns the root hash.
     pub fn root(&self) -> Sum {
         Sum(self.cells[0])
     }
 
-    /// The number of the last level, that of the buckets; the root's is 0.
+    /// Returns the level of the buckets. The root is level 0.
     pub fn depth(&self) -> u32 {
         self.depth
     }
 
-    /// One level, from left to right.
+    /// Returns the hashes of one level, from left to right.
     pub fn level(&self, level: u32) -> &[u128] {
         &self.cells[level_begin(level)..level_begin(level + 1)]
     }
 
-    /// The sums of a node's children, none when there is no such node.
+    /// Returns the hashes of a node's children, or `None` if the node is a bucket or out of range.
     pub fn children(&self, level: u32, index: u32) -> Option<Vec<Sum>> {
         if level >= self.depth {
             return None;
@@ -136,7 +137,7 @@ impl Tree {
         Some(children.iter().copied().map(Sum).collect())
     }
 
-    /// Takes in a change of one item's state; none means that there is no such item.
+    /// Updates the tree after an item's state hash changed. `None` means that the item is absent.
     pub fn change(&mut self, key: &ItemKey, before: Option<StateHash>, after: Option<StateHash>) {
         let key = digest(&[key.as_bytes()]);
         let hash = |state: Option<StateHash>| state.map_or(0, |state| leaf(key, state));
@@ -147,8 +148,8 @@ impl Tree {
             *cell = cell.wrapping_add(difference);
             index /= FANOUT as usize;
         }
-        // The tree may or may not include an item whose row was damaged. It is built again then,
-        // and its count may be wrong until that is done.
+        // A corrupt row may or may not have been counted, so the count can be wrong until the tree
+        // is rebuilt.
         self.items = match (before, after) {
             (None, Some(_)) => self.items + 1,
             (Some(_), None) => self.items.saturating_sub(1),

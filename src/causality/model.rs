@@ -1,9 +1,9 @@
-//! Compares sibling sets with a simple model that keeps the full causal history.
+//! Property tests that compare sibling sets with a reference model of full causal histories.
 //!
-//! In the model a replica is a history: every write that it has heard of, each with the exact set
-//! of writes that its client had seen. A version lives if the replica received it and no write in
-//! the history had seen it. The model avoids all compact forms and shortcuts, so that it can check
-//! what the real code does with vectors, clouds and deltas.
+//! The model represents a replica as all writes that it has received, each with the exact set of
+//! writes that its client had seen. A version is live if no other received write has seen it. The
+//! model uses no compression, so it can validate the version vectors, dot clouds and deltas of the
+//! real code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -25,7 +25,7 @@ const CLIENTS: usize = 3;
 pub(super) const NO_LIMITS: SiblingLimits =
     SiblingLimits { fold_above: None, max_siblings: usize::MAX, max_actors: usize::MAX };
 
-/// The writes by dot, each with what its writer had seen.
+/// Maps each write to its causal predecessors.
 type History = BTreeMap<Dot, BTreeSet<Dot>>;
 
 fn live(history: &History) -> BTreeSet<Dot> {
@@ -33,22 +33,22 @@ fn live(history: &History) -> BTreeSet<Dot> {
     history.keys().filter(|dot| !seen.contains(dot)).copied().collect()
 }
 
-/// Everything that a replica with this history has seen.
+/// Returns the dots of all writes in the history and of their predecessors.
 fn seen(history: &History) -> BTreeSet<Dot> {
     history.values().flatten().chain(history.keys()).copied().collect()
 }
 
 #[derive(Clone, Debug)]
 pub(super) enum Step {
-    /// A client writes at a node: with its token, without one, or a deletion.
+    /// A client puts or deletes at a node. A blind write sends no context token.
     Write { client: usize, node: usize, blind: bool, delete: bool },
-    /// A client reads at a node and takes the token.
+    /// A client reads at a node and keeps the context token.
     Read { client: usize, node: usize },
-    /// The nth delta made so far arrives at a node, perhaps once more.
+    /// An earlier delta is delivered to a node, possibly as a duplicate.
     Deliver { delta: usize, node: usize },
-    /// One node's whole state arrives at another.
+    /// One node merges the full state of another.
     Sync { from: usize, to: usize },
-    /// A node forgets everything, because its disk was lost.
+    /// A node loses its disk.
     Wipe { node: usize },
 }
 
@@ -64,12 +64,12 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..60)
 }
 
-/// A cluster with one item, both as the real code has it and as the model does.
+/// The replicas of one item, in both the real representation and the reference model.
 #[derive(Default)]
 pub(super) struct World {
     pub(super) rows: [Row; NODES],
     histories: [History; NODES],
-    /// What each client holds: the token, and the writes that it covers.
+    /// Each client's context token, and the writes that it should cover.
     tokens: [(Context, BTreeSet<Dot>); CLIENTS],
     deltas: Vec<(SiblingSet, Dot, BTreeSet<Dot>)>,
     minted: BTreeSet<Dot>,
@@ -82,7 +82,7 @@ impl World {
         Minting {
             node: NodeId(node as u64 + 1),
             incarnation: 7,
-            // The clock stands still, but the times of an item's writes must grow anyway.
+            // The clock is frozen, but an item's write timestamps must still increase.
             now_us: 1_000,
             fresh_epoch: Epoch(self.dice),
         }
@@ -182,7 +182,7 @@ proptest! {
             world.take(step)?;
             world.check()?;
         }
-        // When all replicas have heard of all writes, all are equal.
+        // Replicas converge once they have all received every write.
         for round in 0..NODES {
             for to in 0..NODES {
                 world.take(&Step::Sync { from: round, to })?;
@@ -214,7 +214,6 @@ proptest! {
         prop_assert!(!again.sync(&b), "what is known brings nothing");
     }
 
-    /// Replicas that truncate agree after they have synced, and lose no live version.
     #[test]
     fn truncation_converges_and_keeps_the_living(steps in steps(), keep in 1usize..4) {
         let mut world = World::default();
@@ -239,7 +238,7 @@ proptest! {
             prop_assert!(left.siblings().any(|(other, _)| other == dot), "lost {dot:?}");
         }
         prop_assert!(left.context().len() <= keep.max(left.len()) + left.len());
-        // With further gossip, all reach one state, whatever the order was.
+        // Further sync rounds converge, regardless of the earlier merge order.
         let mut states = [a, b, c];
         for _ in 0..3 {
             for from in 0..3 {
@@ -253,8 +252,8 @@ proptest! {
     }
 }
 
-/// Two writers each go on with the token of their own last PUT, without ever reading, through
-/// changing coordinators: in this case, server-side version vectors make more and more siblings.
+/// Two clients alternate PUTs through different coordinators, each reusing the token of its last
+/// PUT. With plain per-server version vectors this causes sibling explosion.
 #[test]
 fn interleaved_writers_never_make_more_than_two_siblings() {
     let mut world = World::default();
@@ -273,8 +272,8 @@ fn interleaved_writers_never_make_more_than_two_siblings() {
     world.check().expect("the model agrees");
 }
 
-/// A fold that a write stores supersedes what it folded, and nothing else; the writer's token
-/// covers only its own write.
+/// A stored merge result supersedes only its inputs, and the writer's token covers only its own
+/// write.
 #[test]
 fn a_stored_fold_stands_for_its_inputs_only() {
     let mut world = World::default();
@@ -282,7 +281,7 @@ fn a_stored_fold_stands_for_its_inputs_only() {
         let step = Step::Write { client: 0, node: 0, blind: true, delete: false };
         world.take(&step).expect("a write");
     }
-    // This write goes to another node, and the fold does not see it.
+    // This write goes to another node, so it is concurrent with the merge.
     world.take(&Step::Write { client: 1, node: 1, blind: true, delete: false }).expect("a write");
     let minting = world.minting(0);
     let draft = Draft {
@@ -315,8 +314,8 @@ fn a_stored_fold_stands_for_its_inputs_only() {
     assert_eq!(joined.len(), 2, "a concurrent write survives");
 }
 
-/// Of siblings with several times, the latest decides, whatever its dot. Otherwise last-write-wins
-/// would give another result when it folds in steps.
+/// A merge result inherits the dot of its newest input, not the greatest dot. Otherwise
+/// last-write-wins would not be associative.
 #[test]
 fn a_fold_stands_for_its_newest_input_not_for_the_greatest_dot() {
     let sibling = |node, written_at_us| {

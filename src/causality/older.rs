@@ -1,13 +1,13 @@
-//! Older keys of writes, for which an item's context has no room any more.
+//! Idempotency keys that were evicted from an item's causal context.
 //!
-//! A context travels in every row, message and token, so it names only the latest [`MAX_KEYS`] keys
-//! ([`once`](super::once)). Each store keeps the keys that contexts drop beside its rows, written
-//! by the same commit, for at least [`KEPT_MS`]. When a change asks about older keys, the store
-//! applies it to the row as if the context had not dropped them ([`wanted`], [`apply_knowing`]), so
-//! that the rules for recent keys hold for older ones, too.
+//! The context is part of every row, message and token, so it holds only the latest
+//! [`MAX_IDEMPOTENCY_KEYS`] [idempotency keys](super::idempotency). The store saves evicted keys in
+//! the same commit as the row and retains them for at least [`RETENTION_MS`]. If a mutation
+//! involves an evicted key, the store applies it as if the key were still in the context
+//! ([`keys_to_look_up`], [`apply_with_evicted_keys`]), so the same deduplication rules apply.
 //!
-//! Promises: rows are the same with older keys as without; an item costs nothing extra as long as
-//! its context has room for all its keys.
+//! Guarantees: evicted keys are not part of the row, and an item that has never evicted a key has
+//! no overhead.
 
 use super::context::Context;
 use super::dot::Dot;
@@ -16,24 +16,24 @@ use super::replica::{Mutation, Outcome, Row, apply};
 use super::sabotage::{Variant, broken};
 use super::siblings::{SiblingSet, StateHash, Version};
 
-/// How long a store keeps a key at least after an item's context dropped it, in milliseconds:
-/// clients repeat for half a minute, clients that wait in a queue for some minutes.
+/// Minimum retention of an evicted idempotency key, in milliseconds. Clients retry for about 30
+/// seconds, or for a few minutes if their requests are queued.
 pub const KEPT_MS: u64 = 10 * 60 * 1_000;
 
-/// The number of turns into which that time is divided: a store forgets keys one turn at a time, so
-/// it keeps each for up to one turn longer. The turns count the time for which the node runs, so
-/// that neither a wrong clock nor a pause makes the time shorter.
+/// Number of periods that the retention time is divided into. The store purges one period at a
+/// time, so a key may be kept for one extra period. Periods count only the node's running time, so
+/// clock errors and pauses cannot shorten the retention.
 pub const TURNS: u64 = 2;
 
-/// A key that a context dropped.
+/// An idempotency key that was evicted from an item's context.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct OlderKey {
     pub once: Once,
-    /// When the write was made, in microseconds since the Unix epoch.
+    /// Timestamp of the write, in microseconds since the Unix epoch.
     pub written_at_us: u64,
 }
 
-/// The keys that a context names, with the request that came with each.
+/// Returns each idempotency key in the context, with its request hash and timestamp.
 fn keys_of(context: &Context) -> impl Iterator<Item = OlderKey> + '_ {
     context.keys().flat_map(|(actor, seen)| {
         let once = move |request: &u64| Once::of_numbers(actor.epoch.0, *request);
@@ -43,18 +43,19 @@ fn keys_of(context: &Context) -> impl Iterator<Item = OlderKey> + '_ {
     })
 }
 
-/// Whether an item's context may have dropped keys.
+/// Returns whether the context has reached its limit of idempotency keys.
 fn is_full(set: &SiblingSet) -> bool {
     !broken(Variant::OlderKeysForgotten) && set.context().keys().count() >= MAX_KEYS
 }
 
-/// Whether a store must look for this key among the older ones to know if the item has seen it
-/// before.
+/// Returns whether the store must search the evicted keys to find out if this idempotency key was
+/// used before.
 pub fn is_wanted(set: &SiblingSet, once: Once) -> bool {
     is_full(set) && !once.is_known(set.context())
 }
 
-/// The keys that a store must look for before it makes this change of an item.
+/// Returns the hashes of the idempotency keys that the store must look up before it applies
+/// `mutation`.
 pub fn wanted(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
     if !is_full(set) {
         return Vec::new();
@@ -66,14 +67,15 @@ pub fn wanted(set: &SiblingSet, mutation: &Mutation) -> Vec<u64> {
         }
         Mutation::Sync { set, .. } | Mutation::Mend { set, .. } => set,
         Mutation::Join { made, .. } => &made.set,
-        // This change does not depend on older keys.
+        // A compare-and-swap does not depend on evicted keys.
         Mutation::Replace { .. } => return Vec::new(),
     };
     let brought = brought.context().keys().map(|(actor, _)| actor);
     brought.filter(|actor| set.context().highest(*actor) == 0).map(|actor| actor.epoch.0).collect()
 }
 
-/// The row as if its context had not dropped these keys, with the hash of its state.
+/// Adds evicted idempotency keys back to the row's context, and returns the row and its new state
+/// hash.
 pub fn knowing(mut row: Row, state: StateHash, older: &[OlderKey]) -> (Row, StateHash) {
     if older.is_empty() {
         return (row, state);
@@ -85,8 +87,8 @@ pub fn knowing(mut row: Row, state: StateHash, older: &[OlderKey]) -> (Row, Stat
     (row, state)
 }
 
-/// Makes a change as [`apply`] does, of a row whose context had dropped the `older` keys. Also
-/// returns the keys that the context drops with this change.
+/// Applies a mutation like [`apply`], taking the `evicted` idempotency keys into account. Also
+/// returns the keys that this mutation evicts.
 pub fn apply_knowing(
     row: Option<Row>,
     older: &[OlderKey],
@@ -106,8 +108,9 @@ pub fn apply_knowing(
     let brought = set.clone();
     let made = make(row.clone(), older, mutation.clone());
     let after = made.0.as_ref().unwrap_or(&before).set.context();
-    // A context without the older key cannot tell the peer that its version is superfluous, and the
-    // two replicas would differ for ever. So such a version stays, as after any truncation.
+    // Without the evicted key in the context, the peer would never learn that its version is a
+    // duplicate, and the replicas would diverge permanently. Keep that version, as after any
+    // truncation.
     let is_untold = |(dot, version): (Dot, &Version)| {
         let is_older = |key| older.iter().any(|older| older.once.dot() == key);
         version.key().is_some_and(is_older) && !after.covers(dot)
@@ -118,7 +121,7 @@ pub fn apply_knowing(
     }
 }
 
-/// The context that comes with a change.
+/// Returns the causal context that a mutation carries.
 fn brought(mutation: &Mutation) -> &Context {
     match mutation {
         Mutation::Write { draft, .. } => &draft.client,
@@ -127,11 +130,11 @@ fn brought(mutation: &Mutation) -> &Context {
     }
 }
 
-/// Whether the context has room for all keys, so that it neither dropped any before nor does so
-/// with this change.
+/// Returns whether the context stays within the idempotency key limit, so that no eviction has
+/// happened or will happen.
 fn has_room(row: Option<&Row>, mutation: &Mutation) -> bool {
     let had = row.map_or(0, |row| row.set.context().keys().count());
-    // The write itself may bring one more key.
+    // The comparison is strict because the write may add a key of its own.
     had + brought(mutation).keys().count() < MAX_KEYS
 }
 
@@ -142,7 +145,7 @@ fn make(
 ) -> (Option<Row>, Outcome, Vec<OlderKey>) {
     let before = row.clone().unwrap_or_default();
     let mut named: Vec<OlderKey> = keys_of(before.set.context()).collect();
-    // A client has the keys in its context from replicas, which keep them.
+    // Skip the keys in a client's context: they came from replicas, which already retain them.
     if !matches!(mutation, Mutation::Write { .. }) {
         named.extend(keys_of(brought(&mutation)));
     }
@@ -156,10 +159,10 @@ fn make(
     let is_stored =
         matches!(outcome, Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced);
     if !is_stored {
-        // The change was not stored, and neither were its keys.
+        // The mutation was rejected, so it evicted nothing.
         return (None, outcome, Vec::new());
     }
-    // If only older keys were dropped again, the row has not changed.
+    // The row is unchanged if the only effect was to evict the restored keys again.
     let made = made.filter(|made| *made != before);
     let outcome = match outcome {
         Outcome::Synced { .. } => Outcome::Synced { changed: made.is_some() },
@@ -171,7 +174,7 @@ fn make(
             |older: &OlderKey| older.once == key.once && older.written_at_us >= key.written_at_us;
         !now.covers(key.once.dot()) && !older.iter().any(is_kept)
     });
-    // If a key has several times, the latest counts.
+    // Keep only the latest timestamp of each key.
     named.sort_unstable_by(|one, other| other.cmp(one));
     named.dedup_by_key(|key| key.once);
     (made, outcome, named)

@@ -1,30 +1,33 @@
-//! Writes that clients repeat: they count as one write, whichever nodes the attempts reached.
+//! Deduplication of retried writes, even when the attempts reach different nodes.
 //!
-//! A client that got no answer repeats its request with the same key (`Idempotency-Key`). Every
-//! node derives the same [`Dot`] from a key. This dot names no version: versions have dots that
-//! were minted for them, which contexts cover for ever. The key's dot goes into the item's
-//! [`Context`], which so remembers the keys, and into the version (`Version::key`), so that
-//! replicas recognise two versions of one write when they meet: the one with the lower dot stays,
-//! and a context that has seen either has seen both.
+//! A client retries with the same `Idempotency-Key`, from which every node derives the same
+//! synthetic [`Dot`]. That dot is added to the item's [`Context`] and stored in the version, which
+//! also has a regular dot that contexts cover permanently. When replicas merge two versions of the
+//! same write, the one with the lower dot survives, and a context that covers either covers both.
 //!
-//! Promises: an item remembers its latest [`MAX_KEYS`] keys, whatever else was written, and for a
-//! day after it was deleted; stores remember older ones for a time ([`older`](super::older)); a key
-//! that comes with another request is distinguished from a repetition. An operation changes a state
-//! in place and leaves its key in the context. All attempts go to the item's first live owner,
-//! which finds the key there. If that owner stored the operation and died before it told another
-//! node, the next owner carries the operation out anew. Of two states that two nodes made by one
-//! operation, a replica drops the older one if it has seen everything else that this state holds.
-//! (The newer one always stays: a module may have dropped what its node counted in the older one.)
+//! Guarantees: an item retains its latest [`MAX_IDEMPOTENCY_KEYS`] keys regardless of other writes,
+//! and for a day after its deletion. Stores retain [evicted keys](super::evicted_keys) for a
+//! limited time. Reusing a key for a different request is detected.
 //!
-//! A module that knows operations by name joins both states itself, and may then rely on either, so
-//! neither is dropped. But a deletion leaves no state that could know the name. So such a version has
-//! the key's [mark](Once::mark), and goes when it meets a deletion that has seen another attempt and
-//! everything else that the version holds.
+//! # Operations
 //!
-//! Not promised: that such an operation counts once if its key was forgotten meanwhile, if the
-//! owner that comes back brings something else that no other node had heard of, or if its clock was
-//! ahead by more than the time after which the client asked the next one. Nor anything while a node
-//! of 0.1 is in the cluster, which does not know keys: they are ignored then.
+//! A CRDT operation updates the state in place and records its key in the context. All attempts go
+//! to the item's first live primary, which detects the retry. If that primary stored the operation
+//! but crashed before replicating it, the next primary applies it again. A replica that merges both
+//! results drops the older one, provided that it has seen everything else in it. The newer one is
+//! always kept, because the module may have discarded the contribution that its node made to the
+//! older one.
+//!
+//! A module that deduplicates by operation id merges both states itself and may depend on either,
+//! so neither is dropped. A tombstone, however, has no state in which to record the id. Such a
+//! version therefore carries the key's [marker dot](IdempotencyRecord::marker_dot), and is dropped
+//! on merging with a tombstone that has seen another attempt and everything else in the version.
+//!
+//! # Limits
+//!
+//! An operation can be applied twice if its key was purged, if the recovering primary has other
+//! unreplicated writes, or if its clock was ahead by more than the client's retry delay. Keys are
+//! ignored while the cluster includes a node of release 0.1.
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
@@ -34,35 +37,36 @@ use super::dot::{Actor, Dot, Epoch};
 use super::id::{ItemKey, NodeId};
 use super::sabotage::{Variant, broken};
 
-/// How many keys an item's context names: each takes some forty bytes in every row, message and
-/// token. Clients mostly repeat their last write, so this is enough for as many clients at once,
-/// and stores seldom have to look for an older key.
+/// Maximum number of idempotency keys in an item's context. Each adds about 40 bytes to every row,
+/// message and token. Clients usually retry only their last write, so this covers as many
+/// concurrent clients, and lookups of evicted keys are rare.
 pub const MAX_KEYS: usize = 16;
 
-/// How long a deleted item remembers its keys at least, in microseconds: a day, as clients of other
-/// services expect.
+/// Minimum time that a deleted item retains its idempotency keys, in microseconds: one day, as in
+/// other services.
 pub const KEPT_US: u64 = 24 * 3600 * 1_000_000;
 
-/// The lowest counter of a key's dot, so that it does not count as the first of a sequence.
+/// Lower bound for a request hash. The hash serves as a dot counter, and must not be taken for the
+/// start of a contiguous range.
 const LOWEST: u64 = 2;
 
-/// The counter of a key's mark, which no context covers.
+/// The reserved counter of marker dots. No context ever covers it.
 const MARK: u64 = LOWEST - 1;
 
-/// Short hashes of a write's key and of its request.
+/// 64-bit hashes of a write's idempotency key and of its request.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Once {
     key: u64,
     request: u64,
 }
 
-/// What an item knows of a key.
+/// The result of looking up an idempotency key in an item's context.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Recall {
     New,
-    /// The same request was carried out before.
+    /// The same request has already been applied.
     Done,
-    /// The key came with another request before.
+    /// The key was already used for a different request.
     Reused,
 }
 
@@ -78,23 +82,23 @@ fn short(parts: &[&[u8]]) -> u64 {
 }
 
 impl Once {
-    /// The write of an item with this key; `request` is everything that must be the same in a
-    /// repetition.
+    /// Hashes an idempotency key, scoped to `item`. `request` holds all fields that must be
+    /// identical in a retry.
     pub fn new(item: &ItemKey, key: &[u8], request: &[&[u8]]) -> Self {
         Once { key: short(&[item.as_bytes(), key]), request: short(request).max(LOWEST) }
     }
 
-    /// Puts the two numbers together again.
+    /// Rebuilds a record from its stored hashes.
     pub fn of_numbers(key: u64, request: u64) -> Self {
         Once { key, request }
     }
 
-    /// The key's number.
+    /// Returns the hash of the item key and the idempotency key.
     pub fn key(self) -> u64 {
         self.key
     }
 
-    /// The number of the request.
+    /// Returns the hash of the request.
     pub fn request(self) -> u64 {
         self.request
     }
@@ -103,27 +107,30 @@ impl Once {
         Actor { node: NodeId::NOBODY, epoch: Epoch(self.key) }
     }
 
-    /// The dot of the key.
+    /// Returns the synthetic dot that records this key and request in a causal context.
     pub fn dot(self) -> Dot {
         Dot { actor: self.actor(), counter: self.request }
     }
 
-    /// What the version stands for that an operation made which its module knows by name.
+    /// Returns the dot that tags a version as the result of an operation that the module itself
+    /// deduplicates.
     pub fn mark(self) -> Dot {
         Dot { actor: self.actor(), counter: MARK }
     }
 
-    /// Whether this context knows the key, with any request.
+    /// Returns whether `context` has this idempotency key, for any request.
     pub fn is_known(self, seen: &Context) -> bool {
         seen.highest(self.actor()) > 0
     }
 
-    /// The name by which modules recognise the operation: it depends on the key and the request.
+    /// Returns the id that modules use to deduplicate the operation. It depends on both key and
+    /// request.
     pub fn name(self) -> u64 {
         self.key ^ self.request.rotate_left(32)
     }
 
-    /// What this context knows of the key.
+    /// Looks up the idempotency key in `context` to classify the request as new, a retry or a
+    /// conflicting reuse.
     pub fn recall(self, seen: &Context) -> Recall {
         if broken(Variant::KeysForgotten) || !self.is_known(seen) {
             Recall::New
@@ -135,12 +142,12 @@ impl Once {
     }
 }
 
-/// Whether an actor is a client's key, and not a node that mints.
+/// Returns whether the actor represents an idempotency key instead of a node.
 pub fn is_key(actor: Actor) -> bool {
     actor.node == NodeId::NOBODY
 }
 
-/// Whether a dot is the [mark](Once::mark) of a key.
+/// Returns whether `dot` is the [marker dot](IdempotencyRecord::marker_dot) of an idempotency key.
 pub fn is_mark(dot: Dot) -> bool {
     is_key(dot.actor) && dot.counter == MARK
 }
@@ -227,7 +234,7 @@ mod tests {
             let mut after = a.clone();
             let next = put(&mut after, "a", seen, "bread", None);
             assert_eq!(after.set.len(), 2, "milk is gone, the earlier one is not");
-            // The same holds on a replica that only gets the delta.
+            // A replica that receives only the delta reaches the same state.
             let mut elsewhere = b.clone();
             elsewhere.set.sync(&next.delta);
             assert_eq!(elsewhere.set, after.set);
@@ -272,8 +279,8 @@ mod tests {
         assert_eq!(row.set.context().len(), MAX_KEYS + 4);
     }
 
-    /// Carries out an operation on a node's own row. For each node, a state lists the latest
-    /// counter and all operations that the node had counted by then, as `pn-counter` sums them.
+    /// Applies an operation to a node's row. As in `pn-counter`, the state has one entry per actor:
+    /// its latest counter and all operations that it has applied.
     fn operate(row: &mut Row, node: &str, now_us: u64, number: u8, once: Option<Once>) {
         if once.is_some_and(|once| once.recall(row.set.context()) == Recall::Done) {
             return;
@@ -305,7 +312,7 @@ mod tests {
         all
     }
 
-    /// The numbers of all operations that a client would see.
+    /// Returns the sorted numbers of all operations that a read would reflect.
     fn numbers(set: &SiblingSet) -> Vec<u8> {
         let counted = counted(set).into_values();
         let mut numbers: Vec<u8> = counted.flat_map(|(_, numbers)| numbers).collect();
@@ -339,17 +346,17 @@ mod tests {
 
     #[derive(Clone, Debug)]
     enum Step {
-        /// A client's operation is carried out at this node, with a key if the flag is set.
+        /// Applies a new operation at this node, with an idempotency key if the flag is set.
         Operate(usize, bool),
-        /// A client repeats the last operation with a key at this node.
+        /// Retries, at this node, the last operation that had an idempotency key.
         Again(usize),
-        /// One node gets everything that another one knows.
+        /// The first node merges the full state of the second.
         Hear(usize, usize),
     }
 
     proptest! {
-        /// Whichever nodes the attempts reach, and in whatever order nodes hear of one another,
-        /// each operation counts, and replicas end equal.
+        /// No operation is lost and replicas converge, for any routing of attempts and any sync
+        /// order.
         #[test]
         fn no_operation_is_lost_by_being_sent_again(
             steps in prop::collection::vec(prop_oneof![

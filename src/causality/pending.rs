@@ -1,27 +1,23 @@
-//! A map from ids to what the node has in hand: requests, the store's jobs, messages that await
-//! answers.
+//! An open-addressing hash map for in-flight requests, store jobs and messages, keyed by numeric
+//! id.
 //!
-//! The node puts each entry here and takes it out again within milliseconds, several times a
-//! request, and looks it up a few times in between. A B-tree allocates, moves and compares for
-//! each; here an entry lies in the cell to which its number leads, or soon after it.
+//! Each request inserts, looks up and removes several entries within milliseconds. Linear probing
+//! avoids the allocations, moves and comparisons of a B-tree.
 //!
-//! Promises: it behaves as a map; the node makes its keys' numbers itself, so no client or peer can
-//! choose numbers that make it slow; its behaviour depends only on the calls that were made,
-//! including the order in which [`Pending::values`] returns the entries. It has memory for twice as
-//! many entries as it ever held at once, which its callers must bound.
-//!
-//! Not promised: any particular order.
+//! The node generates all keys, so clients and peers cannot provoke collisions. The iteration order
+//! of [`PendingMap::values`] is unspecified but deterministic. The map never shrinks and has at
+//! least twice as many slots as its peak size, which callers must bound.
 
-/// The number of cells at first. It is always a power of two.
+/// Initial number of slots. The slot count is always a power of two.
 const MIN_CELLS: usize = 16;
-/// 2^64 divided by the golden ratio: multiplying by it spreads consecutive numbers far apart
-/// (Knuth, *The Art of Computer Programming*, 6.4).
+/// Multiplier for Fibonacci hashing: 2^64 divided by the golden ratio, which spreads consecutive
+/// keys far apart (Knuth, *The Art of Computer Programming*, 6.4).
 const SPREAD: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// The map.
+/// A deterministic hash map from locally generated ids to in-flight work.
 #[derive(Debug)]
 pub struct Pending<K, V> {
-    /// At least half of the cells are empty, so that a search ends soon.
+    /// The load factor is at most 0.5, which keeps probe sequences short.
     cells: Box<[Option<(K, V)>]>,
     len: usize,
 }
@@ -38,34 +34,34 @@ impl<K, V> Default for Pending<K, V> {
 }
 
 impl<K, V> Pending<K, V> {
-    /// A map of nothing.
+    /// Creates an empty map.
     pub fn new() -> Self {
         Pending { cells: empty_cells(MIN_CELLS), len: 0 }
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.len
     }
 
-    /// Whether there are none.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.len == 0
     }
 
-    /// The entries, in no meaningful order.
+    /// Iterates over the entries in unspecified order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.cells.iter().flatten().map(|(key, value)| (key, value))
     }
 
-    /// The values, in no meaningful order.
+    /// Iterates over the values in unspecified order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.iter().map(|(_, value)| value)
     }
 }
 
 impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
-    /// The cell of the key if no other entry occupies it.
+    /// Returns the slot that the key hashes to.
     fn home(&self, key: K) -> usize {
         let bits = self.cells.len().trailing_zeros();
         (key.into().wrapping_mul(SPREAD) >> (u64::BITS - bits)) as usize
@@ -75,7 +71,7 @@ impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
         (place + 1) & (self.cells.len() - 1)
     }
 
-    /// The cell that holds the key, or the empty one where it belongs.
+    /// Returns `Ok` with the key's slot, or `Err` with the empty slot where it would be inserted.
     fn search(&self, key: K) -> Result<usize, usize> {
         let mut place = self.home(key);
         loop {
@@ -87,19 +83,19 @@ impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
         }
     }
 
-    /// The value of the key.
+    /// Returns the value for `key`, or `None` if it is absent.
     pub fn get(&self, key: &K) -> Option<&V> {
         let place = self.search(*key).ok()?;
         self.cells[place].as_ref().map(|(_, value)| value)
     }
 
-    /// The value of the key, to be changed.
+    /// Returns a mutable reference to the value for `key`, or `None` if it is absent.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         let place = self.search(*key).ok()?;
         self.cells[place].as_mut().map(|(_, value)| value)
     }
 
-    /// Sets the value of the key, and returns the one that it had.
+    /// Inserts an entry and returns the previous value, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         let place = match self.search(key) {
             Ok(place) => return self.cells[place].replace((key, value)).map(|(_, old)| old),
@@ -125,13 +121,13 @@ impl<K: Copy + Eq + Into<u64>, V> Pending<K, V> {
         }
     }
 
-    /// Forgets an entry.
+    /// Removes an entry and returns its value, if any.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let mut hole = self.search(*key).ok()?;
         let (_, value) = self.cells[hole].take()?;
         self.len -= 1;
-        // Entries that lie further on because this cell was taken move up: a search ends at the
-        // first empty cell.
+        // Backward-shift deletion: probing stops at an empty slot, so move displaced entries into
+        // the hole.
         let mask = self.cells.len() - 1;
         let mut place = self.after(hole);
         while let Some((key, _)) = &self.cells[place] {
@@ -156,7 +152,6 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// After any steps, it holds the same entries as a B-tree, in another order.
         #[test]
         fn it_is_a_map(steps in prop::collection::vec((0u8..8, 0u64..48, any::<u16>()), 0..300)) {
             let (mut map, mut other) = (Pending::new(), BTreeMap::new());
@@ -178,7 +173,7 @@ mod tests {
         }
     }
 
-    /// Keys that all lead to the last cells, so that searches wrap around the end.
+    /// Uses keys that all hash to the last slots, so that probing wraps around.
     #[test]
     fn entries_that_are_in_each_others_way_are_found_until_they_go() {
         let full = MIN_CELLS / 2;
@@ -204,7 +199,7 @@ mod tests {
     fn numbers_that_follow_one_another_hardly_meet() {
         let mut map = Pending::new();
         for round in 0..64_u64 {
-            // As many entries as fit, with any first number.
+            // Fill the map to its maximum load, starting from an arbitrary key.
             let first = round.wrapping_mul(0x1234_5678_9abc_def1);
             let keys = (0..512).map(|number| first.wrapping_add(number));
             for key in keys.clone() {

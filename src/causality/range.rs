@@ -1,8 +1,7 @@
-//! Ranges of items in the order of their keys.
+//! Key ranges for scans.
 //!
-//! Promises: a range compares encoded keys ([`ItemKey`]), so it holds exactly the items whose
-//! table, partition key and sort key lie in it; cutting off the part that a scan went through
-//! leaves out nothing else.
+//! Ranges compare encoded keys ([`ItemKey`]), so they order items by table, partition key and sort
+//! key. Advancing a range past the scanned keys never skips another key.
 
 use std::collections::BTreeMap;
 use std::ops::Bound;
@@ -11,39 +10,38 @@ use serde::{Deserialize, Serialize};
 
 use super::id::{ItemKey, MAX_PARTITION_KEY_BYTES, MAX_SORT_KEY_BYTES, TableId};
 
-/// Keys from a first one, included, to a last one, excluded, as encoded bytes. Neither bound has to
-/// be a key itself.
+/// A half-open range of encoded keys. The bounds need not be valid keys.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct KeyRange {
     #[serde(with = "serde_bytes")]
     from: Vec<u8>,
-    /// None: the range goes on to the last key.
+    /// Exclusive upper bound; `None` if unbounded.
     until: Option<serde_bytes::ByteBuf>,
 }
 
-/// The sort keys of one partition key that a page shows.
+/// The sort key conditions of a range query within one partition key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct SortKeys {
-    /// Only sort keys that begin with this.
+    /// Required prefix of the sort key.
     pub prefix: Vec<u8>,
-    /// From this sort key on, included.
+    /// Inclusive lower bound.
     pub start: Option<Vec<u8>>,
-    /// Up to this sort key, excluded.
+    /// Exclusive upper bound.
     pub end: Option<Vec<u8>>,
 }
 
 impl KeyRange {
-    /// Every key after this one; without one, every key.
+    /// Returns the range of all keys greater than `key`, or the full range for `None`.
     pub fn after(key: Option<&ItemKey>) -> Self {
         KeyRange { from: key.map(next_bytes).unwrap_or_default(), until: None }
     }
 
-    /// The items of a table.
+    /// Returns the range of all items in a table.
     pub fn of_table(table: TableId) -> Self {
         Self::beginning_with(table.0.to_be_bytes().to_vec())
     }
 
-    /// The items of one partition key whose sort keys are wanted.
+    /// Returns the range of items that have this partition key and a sort key within `sort_keys`.
     pub fn of_partition_key(table: TableId, partition_key: &[u8], sort_keys: &SortKeys) -> Self {
         let all = ItemKey::new(table, partition_key, None);
         let with = |sort_key: &[u8]| [all.as_bytes(), sort_key].concat();
@@ -57,14 +55,15 @@ impl KeyRange {
         range
     }
 
-    /// The items of a table whose partition keys begin with `prefix`, from `start` on and before `end`.
+    /// Returns the range of items whose partition key starts with `prefix` and lies in
+    /// `start..end`.
     pub fn of_partition_keys(
         table: TableId,
         prefix: &[u8],
         start: Option<&[u8]>,
         end: Option<&[u8]>,
     ) -> Self {
-        // Keys sort as their partition keys do, and begin as they do, without the mark at their end.
+        // Without its terminator, an encoded partition key preserves both order and prefixes.
         let first = |key: &[u8]| match key.is_empty() {
             true => table.0.to_be_bytes().to_vec(),
             false => {
@@ -82,10 +81,9 @@ impl KeyRange {
         range
     }
 
-    /// Keys whose bytes begin with these.
+    /// Returns the range of encoded keys that start with `prefix`.
     fn beginning_with(prefix: Vec<u8>) -> Self {
-        // The range ends at the first bytes after all these keys: the last byte that is not 255
-        // grows by one.
+        // Compute the exclusive end by incrementing the last byte that is not 0xff.
         let grows = prefix.iter().rposition(|byte| *byte != 0xff);
         let until = grows.map(|place| {
             let mut until = prefix[..=place].to_vec();
@@ -101,43 +99,43 @@ impl KeyRange {
         }
     }
 
-    /// The first bytes of the range.
+    /// Returns the inclusive lower bound.
     pub fn from(&self) -> &[u8] {
         &self.from
     }
 
-    /// The bytes before which the range ends; none when it has no end.
+    /// Returns the exclusive upper bound, or `None` if unbounded.
     pub fn until(&self) -> Option<&[u8]> {
         self.until.as_ref().map(|until| &until[..])
     }
 
-    /// Whether the key lies in the range.
+    /// Returns whether the range contains `key`.
     pub fn contains(&self, key: &ItemKey) -> bool {
         key.as_bytes() >= &self.from[..] && !self.ends_before(key)
     }
 
-    /// Whether the key lies behind the range's end.
+    /// Returns whether `key` is at or past the upper bound.
     pub fn ends_before(&self, key: &ItemKey) -> bool {
         self.until().is_some_and(|until| key.as_bytes() >= until)
     }
 
-    /// Whether no key can lie in the range.
+    /// Returns whether the range contains no keys.
     pub fn is_empty(&self) -> bool {
         self.until().is_some_and(|until| until <= &self.from[..])
     }
 
-    /// What a map has in this range.
+    /// Iterates over the entries of `map` that are in this range.
     pub fn of<'m, T>(
         &self,
         map: &'m BTreeMap<ItemKey, T>,
     ) -> impl DoubleEndedIterator<Item = (&'m ItemKey, &'m T)> + use<'m, T> {
-        // The bounds of an empty range may be in the wrong order.
+        // An empty range may have inverted bounds, for which `BTreeMap::range` panics.
         let until = if self.is_empty() { Some(self.from()) } else { self.until() };
         let until = until.map_or(Bound::Unbounded, Bound::Excluded);
         map.range::<[u8], _>((Bound::Included(self.from()), until))
     }
 
-    /// What is left of the range after a scan went through it up to this key.
+    /// Returns the range that remains after scanning up to and including `key`.
     #[must_use]
     pub fn beyond(mut self, key: &ItemKey, reverse: bool) -> Self {
         if reverse {
@@ -148,7 +146,7 @@ impl KeyRange {
         self
     }
 
-    /// Whether a peer may ask for the range: its bounds are no longer than keys can be.
+    /// Returns whether both bounds are within the maximum key size. Used to validate peer requests.
     pub fn is_well_formed(&self) -> bool {
         const MAX_BOUND_BYTES: usize = 8 + 2 * MAX_PARTITION_KEY_BYTES + 3;
         let is_short = |bound: &[u8]| bound.len() <= MAX_BOUND_BYTES + MAX_SORT_KEY_BYTES;
@@ -156,7 +154,7 @@ impl KeyRange {
     }
 }
 
-/// The smallest bytes that are greater than this key's.
+/// Returns the smallest byte string that is greater than `key`.
 fn next_bytes(key: &ItemKey) -> Vec<u8> {
     [key.as_bytes(), &[0]].concat()
 }

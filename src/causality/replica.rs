@@ -1,9 +1,10 @@
-//! One replica of one item: how each change alters its row.
+//! Applies mutations to one replica's row of an item.
 //!
-//! Every store runs [`apply`] inside the transaction that writes the row, so a dot is minted and
-//! stored in one step, and no two writes mint from the same state. Promises: a dot never names two
-//! writes, whatever was forgotten; the times of an item's writes never go back; a change that
-//! cannot be made leaves the row as it was.
+//! Stores call [`apply`] inside the transaction that writes the row, so a dot is minted and stored
+//! atomically, and no two writes mint from the same state.
+//!
+//! Invariants: a dot never identifies two writes, even after data loss. An item's write timestamps
+//! never decrease. A rejected mutation leaves the row unchanged.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,16 +20,16 @@ use super::once::{Once, Recall};
 use super::sabotage::{Variant, broken};
 use super::siblings::{SiblingSet, StateHash, Version};
 
-/// What a node stores for an item: the replicated state, and the node's own memory of its minting,
-/// which it never sends.
+/// A node's stored record of an item: the replicated sibling set, and the last dot minted locally,
+/// which is not replicated.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Row {
     pub minted: Option<Minted>,
     pub set: SiblingSet,
 }
 
-/// The last dot that this node minted for an item. It is kept beside the context, because
-/// truncation may forget the node's own entry there.
+/// The last dot that this node minted for an item. Stored outside the context, because truncation
+/// can drop the node's own entry.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Minted {
     epoch: [u8; 8],
@@ -37,50 +38,50 @@ pub struct Minted {
     incarnation: u64,
 }
 
-/// What a node needs to mint: its id, its store's incarnation, the time and a random number.
+/// The inputs for minting a dot: node id, store incarnation, current time and a random epoch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Minting {
     pub node: NodeId,
     pub incarnation: u64,
     /// The wall clock, in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// The epoch to use if the node cannot continue the row's own.
+    /// The epoch to use if continuing the row's current epoch is unsafe.
     pub fresh_epoch: Epoch,
 }
 
-/// How many bytes the siblings of an item may have before another one is refused: two of the
-/// largest values. Nodes send each other a whole item in one message, whose limit is higher,
-/// because other coordinators may write at the same moment.
+/// Total sibling size above which a write that adds a sibling is rejected; fits two maximum-size
+/// values. An item must fit in one peer message, whose limit is higher to allow for concurrent
+/// writes by other coordinators.
 pub const MAX_SET_BYTES: usize = 40 << 20;
 
-/// How many siblings and actors a table lets an item have.
+/// A table's per-item limits on siblings and context size.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SiblingLimits {
-    /// A write that leaves more siblings than this is folded before it is
-    /// stored; none where the table has no reconciler to fold with.
+    /// Sibling count above which a write triggers a merge before it is stored; `None` if the table
+    /// has no reconciler.
     pub fold_above: Option<usize>,
-    /// A write that would leave more siblings than this is refused.
+    /// Sibling count above which a write is rejected.
     pub max_siblings: usize,
-    /// How many actors a context keeps.
+    /// Number of actors that a context is truncated to.
     pub max_actors: usize,
 }
 
-/// A client's write, before it has a dot.
+/// A client's write that has not been assigned a dot yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Draft {
-    /// What the client had seen: the write supersedes this and nothing else.
+    /// The client's causal context. The write supersedes exactly the versions that it covers.
     pub client: Context,
-    /// The value; none deletes the item.
+    /// The new value, or `None` for a delete.
     pub value: Option<Bytes>,
     pub content_type: Arc<str>,
-    /// The client's key for the write: sent again, it is the same one.
+    /// The idempotency key that deduplicates retries, if the client sent one.
     pub once: Option<Once>,
-    /// When the value ends, in microseconds since the Unix epoch.
+    /// Expiry time of the value, in microseconds since the Unix epoch.
     pub ends_us: Option<u64>,
-    /// The time by the [shared clock](super::expiry::SharedClock). The write replaces what has
-    /// ended by then as if the client had seen it.
+    /// Current time on the [cluster clock](super::expiry::ClusterClock). If the item has expired by
+    /// then, the write supersedes all its versions.
     pub now_us: u64,
-    /// Represents a field of the next release, for tests.
+    /// Simulates a field added by the next release, for upgrade tests.
     #[cfg(feature = "next-release")]
     pub next_release: Option<Arc<str>>,
 }
@@ -90,52 +91,52 @@ pub struct Draft {
 pub enum Mutation {
     /// A client's write, which this node coordinates.
     Write { draft: Draft, minting: Minting, limits: SiblingLimits },
-    /// A delta or a whole set from a peer.
+    /// Merges a delta or a full sibling set from a peer.
     Sync { set: SiblingSet, max_actors: usize },
-    /// A peer's whole state, with which a store replaces a row that it cannot read. (A delta must
-    /// not do that, because it would count as the whole state.) The node's memory of its minting is
-    /// lost with the row, so its next mint uses a new epoch.
+    /// Replaces a corrupt row with a peer's full state. Must not carry a delta, which would be
+    /// mistaken for the full state. The last minted dot is lost with the row, so the next write
+    /// uses a new epoch.
     Mend { set: SiblingSet, max_actors: usize },
-    /// Stores `row` if the state is still the one from which it was made.
+    /// Compare-and-swap: stores `row` if the current state hash equals `expected`.
     Replace { expected: StateHash, row: Row },
-    /// Stores the changes in `made` together with what peers have sent meanwhile, if this node has
-    /// minted nothing since. `minted` is the memory of minting of the row from which it was made.
+    /// Merges `planned` into the current row, keeping concurrent updates from peers. Fails if this
+    /// node has minted a dot since `last_minted`, which comes from the row that the plan was based
+    /// on.
     Join { minted: Option<Minted>, made: Row, max_actors: usize },
 }
 
-/// The result of a change.
+/// The result of applying a [`Mutation`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// The write is stored; the delta is what its peers need. If the write was stored before, under
-    /// its client's key, the delta is everything that this node has of it.
+    /// The write was stored, and the delta must be replicated. For a deduplicated retry, the delta
+    /// is the full sibling set.
     Written(Written),
-    /// Not stored: the client's key came with another request before.
+    /// Rejected: the idempotency key was already used for a different request.
     KeyReused,
-    /// Not stored: the siblings must be folded first. Make a plan from this row, then use
-    /// `Replace`.
+    /// Not stored: the caller must merge this row's siblings first, then submit a `Replace`.
     WantsFold(Row),
-    /// Not stored: the item would have this many siblings.
+    /// Rejected: the item would have this many siblings.
     TooManySiblings(usize),
-    /// The peer's state is joined; `changed` is false when it had nothing new.
+    /// The peer's state was merged. `changed` is false if it had nothing new.
     Synced { changed: bool },
-    /// The row was replaced or joined.
+    /// The `Replace` or `Join` succeeded.
     Replaced,
-    /// Not stored: the item has changed since; this is its present row.
+    /// Not stored: the item was modified concurrently. Holds the current row.
     Conflict(Row),
 }
 
-/// A write that was stored.
+/// The dot of a stored write, and the delta that replicates it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Written {
     pub dot: Dot,
     pub delta: SiblingSet,
 }
 
-/// Mints the next dot of an item and its time.
+/// Mints the dot and timestamp for an item's next write.
 ///
-/// The node uses a new epoch if it never minted on the row, if the store's incarnation changed
-/// since, or if a client shows a counter of this node that the node does not remember (Riak's
-/// kv679: if a dot is issued twice, one of the two writes vanishes).
+/// Starts a new epoch if this node has never written the row, if the store's incarnation has
+/// changed, or if a context has a higher counter for this node than the one it last minted. Reusing
+/// a dot would silently lose a write (Riak issue kv679).
 fn mint(row: &mut Row, client: &Context, minting: &Minting) -> (Dot, u64) {
     let remembered = row.minted.filter(|minted| {
         let actor = Actor { node: minting.node, epoch: Epoch(u64::from_be_bytes(minted.epoch)) };
@@ -158,9 +159,9 @@ fn mint(row: &mut Row, client: &Context, minting: &Minting) -> (Dot, u64) {
     (dot, minting.now_us.max(newest_us.saturating_add(1)))
 }
 
-/// The row after a client's write, without regard to limits.
+/// Applies a client's write to the row without checking limits.
 ///
-/// Returns the row, the dot, and the delta that replicates the write.
+/// Returns the new row, with the write's dot and the delta to replicate.
 pub fn plan_write(mut row: Row, draft: &Draft, minting: &Minting) -> (Row, Written) {
     let (dot, written_at_us) = mint(&mut row, &draft.client, minting);
     let mut client = Cow::Borrowed(&draft.client);
@@ -195,12 +196,11 @@ pub fn plan_write(mut row: Row, draft: &Draft, minting: &Minting) -> (Row, Writt
     (row, Written { dot, delta })
 }
 
-/// The row after all its siblings were folded into `value`.
+/// Replaces all siblings with their merged `value`. Returns the new row and the new version's dot.
 ///
-/// The result represents its inputs under a new dot of its own: it carries their latest time, and
-/// the greatest dot among the inputs with that time. (The greatest dot of all, together with
-/// another input's time, would name a version that never existed, and last-write-wins would depend
-/// on the grouping.)
+/// The version inherits the timestamp and effective dot of its newest input, with ties broken by
+/// dot. Taking them from different inputs would describe a write that never existed, and make
+/// last-write-wins non-associative.
 pub fn plan_fold(
     mut row: Row,
     (value, content_type): (Option<Bytes>, Arc<str>),
@@ -225,16 +225,15 @@ pub fn plan_fold(
     (row, dot)
 }
 
-/// Mints the dot and time of an operation on this row.
-///
-/// Returns the row with the memory of this, for [`plan_operation`].
+/// Mints the dot and timestamp for an operation. Also returns the updated row, to pass to
+/// [`plan_operation`].
 pub fn plan_event(mut row: Row, minting: &Minting) -> (Row, Dot, u64) {
     let (dot, written_at_us) = mint(&mut row, &Context::new(), minting);
     (row, dot, written_at_us)
 }
 
-/// The row after an operation has turned its siblings into one state. Unlike a fold this is a write
-/// of its own, with its own time and dot, and perhaps a client's key.
+/// Replaces all siblings with the state that an operation produced. Unlike a merge, this is a new
+/// write with its own timestamp, dot and optional idempotency key.
 pub fn plan_operation(
     mut row: Row,
     event: (Dot, u64),
@@ -257,7 +256,8 @@ pub fn plan_operation(
     row
 }
 
-/// The same for an operation that the module knows by the name of this key.
+/// Applies [`plan_operation`] for a module that deduplicates operations itself, and tags the
+/// version with the idempotency key's marker dot.
 pub fn plan_named_operation(
     mut row: Row,
     event: (Dot, u64),
@@ -272,10 +272,11 @@ pub fn plan_named_operation(
     row
 }
 
-/// Joins a row with what was made of an earlier one, which had this memory of minting.
+/// Merges `planned` into the current row. Reports a conflict if the planned dot may already be in
+/// use.
 fn join(row: Row, minted: Option<Minted>, made: &Row, max_actors: usize) -> (Option<Row>, Outcome) {
-    // Another mint of this node, or a peer that remembers one that this node forgot, may have taken
-    // the planned dot.
+    // The planned dot may have been used by another local write, or by a lost local write that a
+    // peer sent back.
     let taken = |(dot, _)| row.set.context().covers(dot);
     if row.minted != minted || made.set.siblings().any(taken) {
         return (None, Outcome::Conflict(row));
@@ -287,8 +288,7 @@ fn join(row: Row, minted: Option<Minted>, made: &Row, max_actors: usize) -> (Opt
     (Some(after), Outcome::Replaced)
 }
 
-/// Makes a change: returns the row to store, or none when nothing changes, and the result for the
-/// caller.
+/// Applies a mutation. Returns the row to store (`None` if unchanged) and the outcome.
 pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, Outcome) {
     let row = row.unwrap_or_default();
     match mutation {
@@ -309,8 +309,8 @@ pub fn apply(row: Option<Row>, mutation: Mutation) -> (Option<Row>, Outcome) {
             if siblings > 1 && limits.fold_above.is_some_and(|most| siblings > most) {
                 return (None, Outcome::WantsFold(before));
             }
-            // A write that leaves no more siblings than it found is always accepted: in this way a
-            // client repairs an item that has too many.
+            // Always accept a write that does not add siblings, so that clients can resolve an item
+            // that is over the limit.
             let is_large = || siblings > 1 && after.set.room_bytes() > MAX_SET_BYTES;
             if siblings > before.set.len() && (siblings > limits.max_siblings || is_large()) {
                 return (None, Outcome::TooManySiblings(siblings));

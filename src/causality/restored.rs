@@ -1,21 +1,22 @@
-//! What a restore stores for an item of a backup.
+//! Rewrites an item from a backup so that it can be restored into a live table.
 //!
-//! The versions get new dots, in the order of the old ones, so that a tombstone that had seen the
-//! old ones does not delete them again. The context of the item is kept: states of data types name
-//! dots, and no node may mint one of those again.
+//! Versions get new dots, in their original order, so that tombstones covering the old dots do not
+//! delete them. The old context is kept, because CRDT states refer to its dots and no node may mint
+//! them again.
 //!
-//! Promises: the same item of the same run always becomes the same state, on any node, so that a
-//! restore may send everything twice; two runs use different dots, so that the second brings back
-//! what was deleted after the first.
+//! Guarantees: within one restore run the result is the same on every node, so retries are
+//! idempotent. Different runs use different dots, so a second restore recovers items deleted after
+//! the first.
 
 use super::context::Context;
 use super::dot::{Actor, Dot, Epoch};
 use super::id::NodeId;
 use super::siblings::{SiblingSet, Version};
 
-/// The state that this run of a restore stores for an item whose backup holds `set`.
+/// Returns the sibling set that the restore with id `run` stores for the backed-up `set`.
 pub fn restored(set: &SiblingSet, run: &str) -> SiblingSet {
-    // The dots depend on the state: the same item in another backup gets other dots.
+    // Derive the epoch from the state hash, so that different backups of an item get different
+    // dots.
     let actor = Actor {
         node: NodeId::of(&format!("restored by {run}")),
         epoch: Epoch(u64::from_be_bytes(first(&set.hash().0))),
@@ -44,7 +45,8 @@ mod tests {
     use super::*;
     use crate::samples::rows;
 
-    /// The values for a reader, in the order in which a module gets them.
+    /// Returns each version's value, timestamp and expiry time, in the order that modules receive
+    /// them.
     fn values(set: &SiblingSet) -> Vec<(Option<bytes::Bytes>, u64, u64)> {
         let mut versions: Vec<_> =
             set.siblings().map(|(dot, version)| (version.folds_as(dot), version)).collect();
@@ -60,7 +62,8 @@ mod tests {
             prop_assert!(made.is_well_formed());
             prop_assert_eq!(values(&made), values(&row.set));
             prop_assert_eq!(&made, &restored(&row.set, "run"), "to send it twice is safe");
-            // No node mints a dot again that was seen: states of data types name dots.
+            // The old dots must stay covered, so that no node reuses a dot that a CRDT state refers
+            // to.
             let mut seen = made.context().clone();
             prop_assert!(!seen.join(row.set.context()));
         }
@@ -69,7 +72,7 @@ mod tests {
         fn what_was_deleted_comes_back(row in rows()) {
             prop_assume!(!row.set.is_absent());
             let first = restored(&row.set, "first");
-            // A client has seen everything, including the first restore, and deleted it.
+            // Simulate a delete whose context covers both the original item and the first restore.
             let mut there = row.set.clone();
             there.sync(&first);
             let mut there = there.without_versions();

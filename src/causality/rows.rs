@@ -1,4 +1,4 @@
-//! Tests one row with every kind of change: new epochs, limits, swaps and joins.
+//! Tests row mutations: epoch selection, sibling limits, compare-and-swap and joins.
 
 use bytes::Bytes;
 
@@ -12,7 +12,6 @@ use super::replica::{
 };
 use super::siblings::SiblingSet;
 
-/// The rules that keep a dot from being minted twice.
 #[test]
 fn a_fresh_epoch_is_taken_whenever_memory_is_in_doubt() {
     let limits = NO_LIMITS;
@@ -39,18 +38,18 @@ fn a_fresh_epoch_is_taken_whenever_memory_is_in_doubt() {
     };
     let (row, first) = write(None, Context::new(), minting(1, 100));
     assert_eq!((first.actor.epoch, first.counter), (Epoch(100), 1));
-    // The node remembers its minting, so it continues the epoch.
+    // The row has the node's last dot, so the epoch continues.
     let (row, second) = write(Some(row), Context::new(), minting(1, 101));
     assert_eq!((second.actor.epoch, second.counter), (Epoch(100), 2));
-    // The store has another incarnation, so its state may be old.
+    // The store's incarnation changed, so the row may be stale.
     let (_, third) = write(Some(row.clone()), Context::new(), minting(2, 102));
     assert_eq!((third.actor.epoch, third.counter), (Epoch(102), 1));
-    // A client shows a counter of this node that the node does not remember.
+    // The client's context has a higher counter for this node than the row does.
     let mut shown = Context::new();
     shown.add(Dot { counter: 3, ..second }, 5);
     let (_, fourth) = write(Some(row.clone()), shown, minting(1, 103));
     assert_eq!((fourth.actor.epoch, fourth.counter), (Epoch(103), 1));
-    // Truncation forgot the node's own entry, but the counter is remembered beside the context.
+    // Truncation dropped the node's context entry, but its counter is stored separately.
     let mut forgetful = row;
     forgetful.set.truncate(0);
     forgetful.set = SiblingSet::new();
@@ -83,11 +82,11 @@ fn limits_are_kept_and_a_mending_write_is_taken() {
     let before = row.clone();
     let (after, outcome) = write(row.clone(), Context::new(), limits);
     assert_eq!((after, outcome), (None, Outcome::TooManySiblings(4)));
-    // A client that has seen everything can always write.
+    // A write whose context covers all siblings is always accepted.
     let seen = before.as_ref().expect("three writes").set.context().clone();
     let (after, _) = write(row, seen, limits);
     assert_eq!(after.expect("taken").set.len(), 1);
-    // Above the fold limit nothing is stored either, because folding comes first.
+    // Above the merge threshold, the write is not stored until the siblings are merged.
     let eager = SiblingLimits { fold_above: Some(1), ..limits };
     let (after, outcome) = write(before.clone(), Context::new(), eager);
     assert_eq!(after, None);
@@ -120,9 +119,10 @@ fn an_operation_may_join_what_came_meanwhile_unless_its_dot_was_taken() {
     let state = Bytes::from_static(b"s");
     let made = plan_operation(planned, (dot, written_at_us), (state, "t/p".into()), None, None, 20);
     let join = Mutation::Join { minted: base.minted, made: made.clone(), max_actors: 20 };
-    // No peer sent anything, so this is what a swap would have stored.
+    // Without concurrent writes, a join has the same result as a compare-and-swap.
     assert_eq!(apply(Some(base.clone()), join.clone()), (Some(made), Outcome::Replaced));
-    // A peer's write arrived: it stays as a sibling, and what the operation saw is gone.
+    // A concurrent write from a peer stays as a sibling, while the operation's inputs are
+    // superseded.
     world.take(&blind(1, 1)).expect("a write");
     let sync = Mutation::Sync { set: world.rows[1].set.clone(), max_actors: 20 };
     let (met, _) = apply(Some(base.clone()), sync);
@@ -135,7 +135,7 @@ fn an_operation_may_join_what_came_meanwhile_unless_its_dot_was_taken() {
     expected.sort();
     let found: Vec<Dot> = joined.set.siblings().map(|(dot, _)| dot).collect();
     assert_eq!(found, expected);
-    // This node has minted for another write, which may have the same dot.
+    // Another local write may have used the same dot.
     world.take(&blind(2, 0)).expect("a write");
     let (row, outcome) = apply(Some(world.rows[0].clone()), join);
     assert_eq!((row, outcome), (None, Outcome::Conflict(world.rows[0].clone())));

@@ -1,228 +1,240 @@
-//! Planted bugs: deliberately broken variants of the protocol, which tests must detect.
+//! Planted bugs: deliberate protocol errors that the tests must detect.
 //!
-//! Only builds with debug assertions contain them; in a release build [`broken`] is a constant
-//! `false`. One variant at a time is enabled, for one thread by [`with`] or for a whole process by
-//! the variable `KINFOLD_BROKEN`. To add one, add a line to [`Variant`], and test
-//! `broken(Variant::It)` where the code is to misbehave.
+//! They exist only in builds with debug assertions; in release builds [`is_planted`] is constant
+//! `false`. Enable one bug at a time, per thread with [`with_bug`] or per process with the
+//! environment variable `KINFOLD_BROKEN`. To add a bug, add a variant to [`PlantedBug`] and guard
+//! the faulty code with `is_planted`.
 
-/// Whether this build contains the planted bugs. This is no Cargo feature, because a feature that
-/// only tests enable makes `cargo test` rebuild every crate that `cargo run` has built.
+/// Whether this build contains the planted bugs. Not a Cargo feature, because a test-only feature
+/// would make `cargo test` rebuild every crate after `cargo run`.
 pub const ARE_BUILT_IN: bool = cfg!(debug_assertions);
 
-/// The possible faults. Each comment says what the code then does wrong.
+/// A bug that tests can enable. Each variant describes the incorrect behaviour.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Variant {
-    /// A node that lost its memory of an item mints under the epoch it had.
+    /// A node that lost its write counter for an item reuses its old epoch, and so issues duplicate
+    /// dots.
     EpochReused,
-    /// A starting node continues the epochs of its disk, which may have been restored from a copy.
+    /// A restarting node continues its old actor epochs, although its disk may have been restored
+    /// from a backup.
     LifeGoesOn,
-    /// A context's vector covers everything below its highest counter.
+    /// A causal context ignores gaps, and covers every counter below its highest one.
     VectorCoversCloud,
-    /// A hint is forgotten when it is sent, not when it is acknowledged.
+    /// A hint is deleted when it is sent, before it is acknowledged.
     HintDroppedEarly,
-    /// A PUT's token covers siblings that its client never saw.
+    /// The context token of a PUT covers siblings that the client never saw.
     TokenCoversUnseen,
     /// A replica acknowledges before its store has committed.
     AckBeforeCommit,
-    /// A stand-in that holds nothing counts towards R.
+    /// A fallback node that has no data counts towards the read quorum.
     EmptyFallbackCounts,
-    /// A forwarded request that comes twice is carried out twice.
+    /// A duplicate of a forwarded request is applied again.
     ForwardTwice,
     /// Syncing keeps siblings that the other side has superseded.
     SyncKeepsDominated,
-    /// A delta carries the context of the whole row.
+    /// A delta carries the context of the entire row instead of the client's context.
     DeltaCarriesRow,
     /// Read repair sends nothing.
     RepairReachesNobody,
-    /// An owner that is slow but not down gets no hint.
+    /// No hint is stored for a primary that is slow but not down.
     SlowPrimaryUnhinted,
-    /// Contexts are truncated when peers send states, but not at writes.
+    /// Contexts are truncated on replication, but not on client writes.
     TruncatedOnOnePath,
-    /// A replica that failed to read says that it has nothing.
+    /// A replica reports a failed read as an absent item.
     FailedReadIsAbsent,
-    /// A write is answered one acknowledgement early.
+    /// A write succeeds after only W - 1 acknowledgements.
     AnsweredOneEarly,
-    /// Strict quorums count stand-ins.
+    /// Fallback nodes count towards strict quorums.
     StrictCountsAnyone,
-    /// A fold is stored although its item has changed since.
+    /// A merge result is stored although the item was modified concurrently.
     SwapWithoutCompare,
-    /// A replica whose hash differs counts towards R all the same.
+    /// A replica whose digest does not match counts towards the read quorum.
     StrangeHashCounts,
-    /// A write's time is the wall clock's, whatever the write saw.
+    /// A write takes the wall clock as its timestamp, even if a causal predecessor has a later one.
     WallClockRules,
-    /// A forwarded write that may have been carried out is tried elsewhere.
+    /// A forwarded write that may have been applied is retried on another node.
     ForwardRetriedBlindly,
-    /// Tombstones are reaped by their age, without a vote.
+    /// Tombstones are purged by age alone, without confirmation from the replicas.
     ReapedByTime,
-    /// A stray is forgotten before its owners confirm that they hold it.
+    /// A misplaced row is deleted before its primaries acknowledge it.
     StrayDroppedEarly,
-    /// A node claims at once that it is filled.
+    /// A node reports its rebuild as complete without transferring data.
     FilledByWord,
-    /// An exchange takes what the peer has, and gives nothing.
+    /// Anti-entropy pulls rows from the peer, but pushes none.
     ExchangeOneWay,
-    /// Removed rows stay in the trees.
+    /// Removed rows stay in the Merkle trees.
     TreesKeepTheGone,
-    /// A change of the catalog succeeds when one node has it.
+    /// A catalog change succeeds once a single node has stored it.
     PublishedByOne,
-    /// A node accepts an offer of modules that it does not hold.
+    /// A node acknowledges offered modules that it does not have.
     OfferUnheld,
-    /// A node accepts a part of the catalog before it is on disk.
+    /// A node acknowledges a catalog update before persisting it.
     AdoptInMemory,
-    /// A node whose disk was wiped counts its own copy towards reads before it is
-    /// filled again.
+    /// A wiped node counts its replica towards read quorums before the rebuild finishes.
     UnfilledCounts,
-    /// Nodes do not remember the keys of writes.
+    /// Nodes do not record idempotency keys.
     KeysForgotten,
-    /// Stores forget keys for which an item's context has no room any more.
+    /// Stores ignore idempotency keys that were evicted from an item's context.
     OlderKeysForgotten,
     /// A store removes the old row and writes the new one in two commits.
     RowInTwoBatches,
-    /// A node accepts the directory of any other node.
+    /// A node starts on another node's data directory.
     AnyonesMemory,
-    /// A starting node ignores other nodes that run under its name.
+    /// A starting node ignores a running node that has the same name.
     NamesakeIgnored,
-    /// A copy of a running node's disk counts as the disk.
+    /// A node does not detect that its disk was rolled back to a snapshot taken while it was
+    /// running.
     SnapshotUnnoticed,
-    /// A copy older than the oldest deletions is merged like a newer one.
+    /// A restored disk that predates tombstone GC is merged like a recent one.
     OldCopyMerged,
-    /// A cluster of one does not give itself up.
+    /// A single-node cluster does not dissolve to join the existing cluster.
     SecondClusterStays,
-    /// A page includes what one owner knows beyond the last keys of the others.
+    /// A scan page includes keys from one replica beyond the range that the other replicas
+    /// returned.
     ShortRead,
-    /// A page begins after the item that did not fit on the last one.
+    /// A scan cursor skips the item that did not fit on the previous page.
     CursorSkips,
-    /// A page ends where it finds only deleted items.
+    /// A scan stops when it finds only tombstones.
     StopsAtTombstones,
-    /// A node ends items by its own clock, and removes them without asking other owners.
+    /// A node expires items by its local clock, and removes them without consulting the other
+    /// primaries.
     OwnClockExpires,
-    /// Expired values stay beside later writes.
+    /// Expired values remain as siblings of later writes.
     ExpiredComesBack,
-    /// Removing an expired item covers a write that the removing node did not see.
+    /// Removing an expired item also supersedes a write that the removing node has not seen.
     RemovalCoversUnseen,
-    /// Rows that a peer sends enter no log of changes.
+    /// Rows transferred from a peer are not added to the change log.
     TransferUnlogged,
-    /// A reader's cursor covers more than was committed.
+    /// A change feed cursor advances past the last committed change.
     PlaceOutrunsCommit,
-    /// A reader that loses its owner begins again at another one.
+    /// A change feed consumer loses its position when it fails over to another primary.
     FeedStartsOver,
-    /// The time that messages travel does not count towards the clients' time.
+    /// Network transit time is not deducted from a request's timeout.
     TimeStandsStill,
-    /// A node that stood still goes on with requests whose clients gave up long ago.
+    /// After a process pause, a node executes requests that have long timed out.
     StandstillUnnoticed,
-    /// Where the last write wins, an item is removed only when the last of its versions ends,
-    /// although clients do not see it any more before that.
+    /// Under last-write-wins, an expired item is not removed until its losing siblings have also
+    /// expired.
     LosersOutlive,
-    /// Modules do not get the names by which they recognise repeated operations.
+    /// Modules do not receive the operation ids that they need to deduplicate retries.
     OperationsUnnamed,
-    /// A first seed founds strict groups although its other seeds have not answered.
+    /// The first seed bootstraps the Raft groups before the other seeds have responded.
     SeedsUnheard,
-    /// A leader goes on believing that a member has entries which it has lost.
+    /// A leader keeps the match index of a follower that has lost log entries.
     ForgetterIgnored,
-    /// A node takes both copies of a question that the network has repeated.
+    /// A node executes both copies of a request that the network duplicated.
     AskedTwice,
-    /// A member of a strict group votes, or counts its own vote, before the vote is on disk.
+    /// A Raft member grants a vote, or counts its own, before persisting it (Ongaro's thesis,
+    /// section 3.8).
     VoteBeforeSync,
-    /// A member acknowledges entries before they are on disk.
+    /// A Raft member acknowledges log entries before persisting them (Ongaro's thesis, section
+    /// 3.8).
     EntryBeforeSync,
-    /// A leader commits entries of earlier terms by their copies alone.
+    /// A leader commits entries from earlier terms by counting replicas (Ongaro's thesis, section
+    /// 3.6.2).
     OldTermCounted,
-    /// A leader reads without asking whether it still is one.
+    /// A leader serves reads without confirming its leadership through ReadIndex (Ongaro's thesis,
+    /// section 6.4).
     ReadUnconfirmed,
-    /// A node does not notice that one of its members voted for another leader.
+    /// Batched ReadIndex does not notice that one of the node's Raft groups has entered a new term.
     TermsUncounted,
-    /// A new leader serves before its first entry is committed.
+    /// A new leader serves requests before committing an entry in its term (Ongaro's thesis,
+    /// section 6.4).
     LeaderServesEarly,
-    /// A node that lost its disk counts as the member that it was.
+    /// A node that lost its disk keeps its identity as a Raft member.
     WipedMemberCounts,
-    /// While members change, a majority of the new voters is enough.
+    /// Joint consensus requires only a majority of the new voters (Ongaro's thesis, section 4.3).
     NewVotersAlone,
-    /// A new leader takes an inherited change of members for decided.
+    /// A new leader treats a membership change from an earlier term as committed.
     ChangeBeforeTerm,
-    /// The vote of a member that is away counts at the one that keeps the log for it, and still at
-    /// itself.
+    /// An unreachable member and the witness that replaces it both have a vote.
     VoteCountsTwice,
-    /// Members that keep the log alone may be a majority.
+    /// Witnesses (log-only voters) can form a majority by themselves.
     LogMajority,
-    /// A log is trimmed although a member still needs it.
+    /// Log compaction discards entries that a member still needs.
     LogTrimmedEarly,
-    /// A strict table's leader refuses a request without asking whether it still leads.
+    /// A Raft leader rejects a request without confirming its leadership.
     RefusalUnconfirmed,
-    /// A strict table's leader answers a write before it is committed.
+    /// A Raft leader acknowledges a write before it is committed.
     AnsweredUncommitted,
-    /// A strict table's leader forgets old answers by itself, and carries the requests out again.
+    /// A Raft leader expires deduplication entries locally instead of through the log, and applies
+    /// retries again.
     ForgottenAlone,
-    /// The refusal of a request that was sent again is not remembered.
+    /// The rejection of a retried request is not recorded in the deduplication table.
     RefusalNotKept,
-    /// A first attempt that arrives after a repetition is carried out as well.
+    /// A delayed first attempt is applied although its retry already was.
     FirstJudgedAnew,
-    /// A leader decides on what its store had before an entry was applied.
+    /// A leader evaluates a request against a store read that predates an applied entry.
     ReadOvertakesEntry,
-    /// Each node counts versions from the time at which it heard of the founding.
+    /// Each node derives item versions from the time at which it learned of the bootstrap.
     VersionGoesBack,
-    /// A node that founds strict tables ignores what others have accepted.
+    /// A node that bootstraps the Raft groups ignores proposals that other nodes have accepted.
     FoundedAnew,
-    /// Groups that lost a majority go on with a member that has less of the log than another one.
+    /// After quorum loss, forced reconfiguration picks a survivor whose log is not the most
+    /// complete.
     FoundedFromLess,
-    /// They go on with the versions of the member that is left.
+    /// Forced reconfiguration continues from the survivor's item versions, so versions can be
+    /// issued twice.
     VersionsGivenTwice,
-    /// A lock ends when the wall clock says so, which may have been set.
+    /// A lock expires by the wall clock, which can jump.
     EndsByWallClock,
-    /// The result of an operation counts, although its item has changed since.
+    /// An operation's result is applied although the item was modified concurrently.
     OldStateOperated,
-    /// A new leader ends locks of earlier ones without having waited for them.
+    /// A new leader expires locks granted by earlier leaders without waiting for their TTL.
     EndNotCountedAnew,
-    /// A newcomer gets a vote in a strict group before it has the group's items.
+    /// A new Raft member becomes a voter before it has received a snapshot.
     UnfilledVotes,
-    /// A node that leaves a strict group forgets how far it knew the log.
+    /// A node that leaves a Raft group discards its last log position.
     LeaverForgets,
-    /// A member of a strict group without all items serves: one that still copies them, or one that
-    /// keeps the log alone.
+    /// A witness, or a member that is still receiving a snapshot, serves requests.
     UnfilledServes,
-    /// A member that copies items takes a page that is older than the entries it has applied.
+    /// A member applies a snapshot page that is older than its applied log entries.
     OlderPageTaken,
-    /// A damaged row is replaced by an older one.
+    /// A corrupt row is repaired with a stale version.
     MendedByOlder,
-    /// The audit compares rows that were written after the entry that it picked.
+    /// The replica consistency check compares rows written after the log index that it chose.
     AuditForgetsWrites,
-    /// A member that copies items keeps those that it had before.
+    /// A member that installs a snapshot keeps its previous items.
     OldItemsStay,
-    /// A member that copies items leaves the remembered answers behind.
+    /// Snapshot transfer omits the deduplication table.
     AnswersStayBehind,
-    /// The home item of a transaction goes after its time, whether claims are left or not.
+    /// A transaction record expires although write intents still refer to it.
     HomeGoesByTime,
-    /// The coordinator of a refused transaction drops its claims without deciding at the home item.
+    /// A coordinator removes its write intents without marking the transaction record as aborted.
     AbortUnwritten,
-    /// A coordinator that slept for long may still commit.
+    /// A transaction coordinator can still commit after a long pause.
     SleeperCommits,
-    /// A picture of several items reads them once.
+    /// A read-only transaction skips the second read that validates its snapshot.
     PictureTakenOnce,
-    /// It shows claimed items as they were before the transaction, without asking its home item.
+    /// A read-only transaction ignores write intents instead of checking their transaction record.
     PictureIgnoresClaims,
-    /// Whoever ends a transaction does not look whose claim it is.
+    /// Intent resolution does not check which transaction wrote the intent.
     ClaimSettledBlindly,
-    /// A single write replaces a claim.
+    /// A non-transactional write overwrites a write intent.
     WriteIgnoresClaim,
-    /// A reader that meets a claim gets the old value, whatever the home item says.
+    /// A read that finds a write intent returns the old value, regardless of the transaction
+    /// record.
     ClaimReadAsOld,
-    /// It gets the new one.
+    /// A read that finds a write intent returns the new value, regardless of the transaction
+    /// record.
     ClaimReadAsNew,
-    /// A group forgets that it laid a claim, and a late copy of the request lays it again.
+    /// A delayed duplicate request writes an intent again after it was resolved.
     ClaimMadeTwice,
-    /// Whoever needs a claimed item drops the claim, though nothing is decided.
+    /// A blocked request removes a write intent whose transaction is still pending.
     ClaimDroppedUndecided,
-    /// Items that a transaction only checks are not claimed.
+    /// A transaction writes no intents on items whose conditions it only checks.
     CheckUnclaimed,
-    /// A group takes changes of an index that are older than those it has.
+    /// A Raft group applies index updates that are older than those it has applied.
     LettersTakenAgain,
-    /// A leader sends a group later changes of an index, though earlier ones may not have arrived.
+    /// A leader sends later index updates before the earlier ones are acknowledged.
     LetterOvertakes,
-    /// It forgets changes of an index that may not have arrived.
+    /// A leader deletes index updates from its outbox before they are acknowledged.
     LetterRemovedEarly,
-    /// A request does not tell the leader what its table derives.
+    /// A request does not carry its table's index and history configuration to the leader.
     WishStaysBehind,
 }
 
-/// Returns whether the variant is enabled.
+/// Returns whether the planted bug is enabled.
 #[inline(always)]
 pub fn broken(variant: Variant) -> bool {
     ARE_BUILT_IN && is_enabled(variant)
@@ -239,12 +251,12 @@ thread_local! {
     static ON: std::cell::Cell<Option<Variant>> = const { std::cell::Cell::new(None) };
 }
 
-/// Disables this thread's variant, after a test that panicked.
+/// Disables this thread's planted bug. Needed after a test has panicked.
 pub fn clear() {
     ON.set(None);
 }
 
-/// Calls `run` with a variant enabled on this thread.
+/// Calls `run` with `bug` enabled on this thread.
 ///
 /// # Panics
 /// In a release build, which has no planted bugs.

@@ -1,4 +1,4 @@
-//! Samples for the tests of crates that store rows. No server code uses them.
+//! Row fixtures for tests in this and other crates. The server does not use them.
 
 use bytes::Bytes;
 
@@ -8,12 +8,12 @@ use crate::id::NodeId;
 use crate::replica::{Draft, Minting, Row, plan_write};
 use crate::siblings::{SiblingSet, Version};
 
-/// What a node needs to mint. It uses this epoch if it needs a new one.
+/// Returns fixed parameters for minting dots on node 1.
 pub fn minting(fresh_epoch: u64) -> Minting {
     Minting { node: NodeId(1), incarnation: 7, now_us: 1_000, fresh_epoch: Epoch(fresh_epoch) }
 }
 
-/// A set that another node wrote.
+/// Returns the delta of a blind write on another node.
 pub fn foreign_set(counter: u64, value: &'static str) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(99), epoch: Epoch(9) }, counter };
     let version = Version {

@@ -1,14 +1,14 @@
 //! Sibling sets: the state of an item on one replica.
 //!
-//! A sibling set is a causal context and, by dot, the versions that nothing in the context
-//! supersedes. Promises: [`SiblingSet::sync`] is commutative, associative and idempotent, keeps
-//! every version that the other side has not superseded and drops every version that it has
-//! (*Dotted Version Vectors*, 2010; the delta form is from *Delta State Replicated Data Types*,
-//! Almeida, Shoker, Baquero, 2016). Nothing here looks into values: reconcilers combine siblings.
+//! A sibling set is a causal context plus the versions that have not been superseded, keyed by dot.
+//! Values are opaque here; reconcilers merge them.
 //!
-//! Not promised: that truncation never lets a superseded version come back. That may happen when an
-//! actor was forgotten long ago, and a replica that was away still has a live version of it.
-//! Truncation never loses a live version.
+//! Guarantees: [`SiblingSet::sync`] is commutative, associative and idempotent, and drops exactly
+//! the versions that the other side has superseded. See *Dotted Version Vectors* (2010) and *Delta
+//! State Replicated Data Types* (Almeida, Shoker, Baquero, 2016).
+//!
+//! Limits: context truncation never loses a live version, but can resurrect a superseded one, if a
+//! long-unreachable replica still holds a version from a truncated actor.
 
 use std::fmt;
 use std::sync::Arc;
@@ -24,28 +24,32 @@ use super::once::{Once, is_key, is_mark};
 use super::sabotage::{Variant, broken};
 use super::sorted::SortedMap;
 
-/// One version of an item. Its value and texts are its own, or lie in the row that was read.
+/// One version of an item. The type parameters allow borrowing the value and content type from an
+/// encoded row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Version<Value = Bytes, Text = Arc<str>> {
-    /// The stored bytes; none when this version deletes the item (a tombstone).
+    /// The value, or `None` for a tombstone.
     pub value: Option<Value>,
-    /// The media type that the client gave; empty for a tombstone.
+    /// The media type that the client supplied; empty for a tombstone.
     pub content_type: Text,
-    /// Microseconds since the Unix epoch by the minting node's clock, never
-    /// earlier than anything the write had seen.
+    /// Write timestamp from the coordinator's clock, in microseconds since the Unix epoch. Never
+    /// earlier than a causal predecessor.
     pub written_at_us: u64,
-    /// For a version that a fold made: the greatest dot of its latest inputs. The version keeps
-    /// this dot when it is folded again, so that the grouping changes nothing. For a client's write
-    /// with a key: the key's dot (`once.rs`). For an operation with a key: the key's mark if the
-    /// module knows the operation by name, else the version's own dot.
+    /// Identifies the write that this version originates from:
+    ///
+    /// - For a merge result, the dot of its newest input. Later merges use this dot, which keeps
+    ///   merging associative.
+    /// - For a client write with an idempotency key, the key's dot.
+    /// - For an operation with an idempotency key, the key's marker dot if the module deduplicates
+    ///   operations, and otherwise the version's own dot.
     pub stands_for: Option<Dot>,
-    /// When the value ends, if it has an end, or a version before it had one.
+    /// Expiry metadata, present if this version or a predecessor had a TTL.
     #[serde(
         skip_serializing_if = "crate::format::needs::<4, _>",
         deserialize_with = "crate::format::since::<4, _, _>"
     )]
     pub expires: Option<Expiry>,
-    /// Represents a field of the next release, for tests.
+    /// Simulates a field added by the next release, for upgrade tests.
     #[cfg(feature = "next-release")]
     #[serde(
         skip_serializing_if = "crate::format::needs::<{ crate::format::NEWEST }, _>",
@@ -55,7 +59,7 @@ pub struct Version<Value = Bytes, Text = Arc<str>> {
 }
 
 impl Version {
-    /// A version that represents only itself.
+    /// Creates a version without an origin dot or expiry time.
     pub fn new(value: Option<Bytes>, content_type: Arc<str>, written_at_us: u64) -> Self {
         Version {
             value,
@@ -68,47 +72,49 @@ impl Version {
         }
     }
 
-    /// The dot of the key that came with the client's write of this version.
+    /// Returns the dot of the write's idempotency key, or `None` unless this is a client write that
+    /// had one.
     pub fn key(&self) -> Option<Dot> {
         self.stands_for.filter(|dot| is_key(dot.actor) && !is_mark(*dot))
     }
 
-    /// Whether a fold made this version, whose own dot is `dot`, from several.
+    /// Returns whether this version, stored under `dot`, is the result of merging siblings.
     pub fn is_fold(&self, dot: Dot) -> bool {
         self.folds_as(dot) != dot
     }
 
-    /// The dot by which a reconciler knows this version, whose own is `dot`.
+    /// Returns the dot that reconcilers see: the newest input's dot for a merge result, and
+    /// otherwise the version's own `dot`.
     pub fn folds_as(&self, dot: Dot) -> Dot {
         folds_as(dot, self.stands_for)
     }
 
-    /// When the value ends, in microseconds since the Unix epoch; or [`NEVER_US`].
+    /// Returns the expiry time in microseconds since the Unix epoch, or [`NEVER_EXPIRES_US`].
     pub fn ends_us(&self) -> u64 {
         self.expires.map_or(NEVER_US, |expiry| expiry.at_us)
     }
 
-    /// Whether this version deletes the item.
+    /// Returns whether this version is a delete.
     pub fn is_tombstone(&self) -> bool {
         self.value.is_none()
     }
 }
 
-/// See [`Version::folds_as`].
+/// Computes [`Version::effective_dot`] from a version's dot and origin dot.
 pub(crate) fn folds_as(dot: Dot, stands_for: Option<Dot>) -> Dot {
     stands_for.filter(|dot| !is_key(dot.actor)).unwrap_or(dot)
 }
 
-/// The first sixteen bytes of a SHA-256 over an item's context and dots.
+/// A SHA-256 of an item's context and dots, truncated to 16 bytes.
 ///
-/// Dots name writes, so equal hashes mean equal values too, and a replica can
-/// answer "same as this" without reading a value twice.
+/// Dots identify writes uniquely, so equal hashes imply equal values, and replicas can be compared
+/// without transferring values.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct StateHash(pub [u8; 16]);
 
 impl StateHash {
-    /// The hash of the state of an item that was never written. Every read that finds no item, and
-    /// every hash that a peer asks for, is compared with it.
+    /// The hash of an item that was never written. Precomputed, because every read miss and digest
+    /// read uses it.
     pub const OF_NOTHING: StateHash = StateHash([
         0x96, 0xa2, 0x96, 0xd2, 0x24, 0xf2, 0x85, 0xc6, 0x7b, 0xee, 0x93, 0xc3, 0x0f, 0x8a, 0x30,
         0x91,
@@ -127,10 +133,10 @@ impl fmt::Display for StateHash {
     }
 }
 
-/// States up to this size, which includes nearly all, are hashed without allocating memory.
+/// States up to this encoded size, which is nearly all, are hashed without allocating.
 const SMALL_STATE_BYTES: usize = 512;
 
-/// The dots of a set's versions, as a sequence.
+/// Serializes only the dots of a sibling map.
 struct Dots<'a>(&'a SortedMap<Dot, Version>);
 
 impl Serialize for Dots<'_> {
@@ -139,7 +145,7 @@ impl Serialize for Dots<'_> {
     }
 }
 
-/// An item's state: the live versions, and the context of everything that was seen.
+/// An item's replicated state: its live versions and a causal context of all seen writes.
 #[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct SiblingSet {
     context: Context,
@@ -147,20 +153,19 @@ pub struct SiblingSet {
 }
 
 impl SiblingSet {
-    /// The state of an item that was never written.
+    /// Creates the state of an item that was never written.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The delta that replicates one write: that version and what its client had seen, and nothing
-    /// else of the state.
+    /// Creates the delta that replicates one write: only the new version and the client's context.
     pub fn delta(client: &Context, dot: Dot, version: Version) -> Self {
         let mut set = SiblingSet { context: client.clone(), siblings: SortedMap::new() };
         set.insert_written(dot, version);
         set
     }
 
-    /// Adds a version that has just been written, and remembers its key.
+    /// Inserts a new version, and adds its dot and idempotency key to the context.
     fn insert_written(&mut self, dot: Dot, version: Version) {
         for name in [Some(dot), version.key()].into_iter().flatten() {
             self.context.add(name, version.written_at_us);
@@ -168,64 +173,64 @@ impl SiblingSet {
         self.siblings.insert(dot, version);
     }
 
-    /// The version that a client wrote under this key, if it lives.
+    /// Returns the dot of the live version written with this idempotency key, if any.
     pub fn written_as(&self, key: Dot) -> Option<Dot> {
         let mut versions = self.siblings.iter();
         versions.find(|(_, version)| version.key() == Some(key)).map(|(dot, _)| *dot)
     }
 
-    /// Whether the replica has never seen a write of the item.
+    /// Returns whether the replica has never seen a write to the item.
     pub fn is_empty(&self) -> bool {
         self.context.is_empty()
     }
 
-    /// What the replica has seen.
+    /// Returns the causal context.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The live versions, in the order of their dots.
+    /// Iterates over the live versions in dot order.
     pub fn siblings(&self) -> impl ExactSizeIterator<Item = (Dot, &Version)> {
         self.siblings.iter().map(|(dot, version)| (*dot, version))
     }
 
-    /// The same item without an end.
+    /// Removes the expiry time from all versions.
     pub fn without_end(mut self) -> Self {
         let versions = self.siblings.values_mut();
         versions.for_each(|version| version.expires = None);
         self
     }
 
-    /// The context and the live versions, in the order of their dots.
+    /// Splits the set into its context and its live versions, in dot order.
     pub fn into_parts(self) -> (Context, impl ExactSizeIterator<Item = Version>) {
         (self.context, self.siblings.into_values())
     }
 
-    /// How many live versions there are, including tombstones.
+    /// Returns the number of live versions, including tombstones.
     pub fn len(&self) -> usize {
         self.siblings.len()
     }
 
-    /// Whether there are versions, including tombstones: an expired item has none after its
-    /// removal.
+    /// Returns whether the set has any version, including tombstones. False after an expired item
+    /// has been removed.
     pub fn has_versions(&self) -> bool {
         !self.siblings.is_empty()
     }
 
-    /// Whether a client would see no value: no version lives, or tombstones only.
+    /// Returns whether the item has no value: no versions, or only tombstones.
     pub fn is_absent(&self) -> bool {
         self.siblings.values().all(Version::is_tombstone)
     }
 
-    /// When the last of the item's values ends, in microseconds since the Unix epoch: none if one
-    /// of them has no end, or if there is no value.
+    /// Returns the latest expiry time among the values, in microseconds since the Unix epoch.
+    /// Returns `None` if there is no value or one never expires.
     pub fn ends_us(&self) -> Option<u64> {
         let values = self.siblings.values().filter(|version| !version.is_tombstone());
         let last_us = values.map(Version::ends_us).max();
         last_us.filter(|last_us| *last_us != NEVER_US)
     }
 
-    /// When the item ends by itself, by what its table makes of several versions.
+    /// Returns the item's expiry times, with and without last-write-wins.
     pub fn ends(&self) -> Ends {
         Ends::of(self.siblings.iter().map(|(dot, version)| Ending {
             written: (version.written_at_us, version.folds_as(*dot)),
@@ -233,7 +238,8 @@ impl SiblingSet {
         }))
     }
 
-    /// Whether the item has ended by this time, or had ended before its versions were removed.
+    /// Returns whether the item has expired at `now_us`, or has already been removed after
+    /// expiring.
     pub fn has_ended(&self, now_us: u64) -> bool {
         match self.siblings.len() {
             0 => !self.is_empty(),
@@ -241,14 +247,15 @@ impl SiblingSet {
         }
     }
 
-    /// Since when the item exists without a break, see [`Expiry`]; 0 if none of its versions says
-    /// so.
+    /// Returns when the item was created or re-created (see [`Expiry`]), or 0 if no version records
+    /// it.
     pub fn since_us(&self) -> u64 {
         let expiries = self.siblings.values().filter_map(|version| version.expires);
         expiries.map(|expiry| expiry.since_us).max().unwrap_or(0)
     }
 
-    /// The state without any version, whose context still covers all of them.
+    /// Returns a set with the same context and no versions. Merging it removes the current
+    /// versions.
     pub fn without_versions(&self) -> Self {
         let mut context = self.context.clone();
         if broken(Variant::RemovalCoversUnseen) {
@@ -260,7 +267,7 @@ impl SiblingSet {
         SiblingSet { context, siblings: SortedMap::new() }
     }
 
-    /// An upper estimate of the encoded size in bytes: see [`Context::room_bytes`].
+    /// Returns an upper bound on the encoded size; see [`Context::max_encoded_bytes`].
     pub fn room_bytes(&self) -> usize {
         let siblings = self.siblings.values();
         siblings.fold(self.context.room_bytes() + 10, |room, version| {
@@ -270,8 +277,8 @@ impl SiblingSet {
         })
     }
 
-    /// Until when a read finds the item, in microseconds since the Unix epoch: 0 if it is deleted;
-    /// none if it has no end.
+    /// Returns when the item stops being readable, in microseconds since the Unix epoch: 0 if it is
+    /// deleted, `None` if it never expires.
     pub fn until_us(&self) -> Option<u64> {
         match self.is_absent() {
             true => Some(0),
@@ -279,13 +286,13 @@ impl SiblingSet {
         }
     }
 
-    /// The latest `written_at` of everything that was seen.
+    /// Returns the latest timestamp of any seen write.
     pub fn newest_us(&self) -> u64 {
         let living = self.siblings.values().map(|version| version.written_at_us).max();
         self.context.newest_us().max(living.unwrap_or(0))
     }
 
-    /// The hash of this state.
+    /// Hashes the context and the dots of the live versions.
     pub fn hash(&self) -> StateHash {
         let hashed = (&self.context, Dots(&self.siblings));
         let mut small = [0; SMALL_STATE_BYTES];
@@ -302,9 +309,9 @@ impl SiblingSet {
         StateHash(first)
     }
 
-    /// Adds a client's write: the versions that the client had seen go, and the new one comes.
+    /// Adds a client's write, and removes the versions that `client_context` covers.
     ///
-    /// `dot` must be newly minted, see `replica.rs`.
+    /// `dot` must be newly minted.
     pub fn put(&mut self, client: &Context, dot: Dot, version: Version) {
         debug_assert!(!self.context.covers(dot), "a dot is minted once");
         self.siblings.retain(|dot, version| {
@@ -314,7 +321,7 @@ impl SiblingSet {
         self.insert_written(dot, version);
     }
 
-    /// Replaces all versions with one, under a dot of its own: the result of a fold that is stored.
+    /// Replaces all versions with the result of a merge or an operation, stored under a new dot.
     pub fn supersede_all(&mut self, dot: Dot, version: Version) {
         debug_assert!(!self.context.covers(dot), "a dot is minted once");
         self.siblings.clear();
@@ -322,23 +329,22 @@ impl SiblingSet {
         self.siblings.insert(dot, version);
     }
 
-    /// Remembers the key of an operation that has changed the state in place.
+    /// Adds an idempotency key to the context without adding a version.
     pub fn remember(&mut self, once: Once, written_at_us: u64) {
         self.context.add(once.dot(), written_at_us);
     }
 
-    /// Says of a version that the operation with this key made it, and that the module knows that
-    /// operation by name.
+    /// Tags the version at `dot` as the result of an operation that the module itself deduplicates.
     pub(crate) fn mark(&mut self, dot: Dot, once: Once) {
         if let Some(version) = self.siblings.get_mut(&dot) {
             version.stands_for = Some(once.mark());
         }
     }
 
-    /// Joins with another replica's state or with a delta.
+    /// Merges another replica's state or a delta into this set. Returns whether this set changed.
     ///
-    /// A version lives if both sides hold it, or if one holds it and the other has not seen it; but
-    /// not if it had ended when the item began anew. Returns whether anything changed here.
+    /// A version survives if both sides have it, or if one has it and the other has not seen it.
+    /// Versions that expired before the item was re-created are dropped.
     pub fn sync(&mut self, other: &SiblingSet) -> bool {
         let mut repeated = self.repeated_of(other);
         repeated.append(&mut other.repeated_of(self));
@@ -369,8 +375,8 @@ impl SiblingSet {
         self.context.join(&other.context) || changed
     }
 
-    /// Whether a version that only the other side holds lives on beside this state. If two nodes
-    /// took one write, the version with the lower dot does.
+    /// Returns whether a version that only the other side has survives a merge with this set. Of
+    /// two attempts of the same write, the lower dot survives.
     fn lets_live(&self, dot: Dot, version: &Version) -> bool {
         if self.context.covers(dot) {
             return false;
@@ -383,9 +389,11 @@ impl SiblingSet {
         }
     }
 
-    /// The versions of `holder` that an operation made which this side's node carried out again
-    /// later; if the module knows it by name, one that this side has deleted. They go, unless they
-    /// hold something else that this side has not seen.
+    /// Returns the versions in `other` to drop as duplicate attempts of an operation.
+    ///
+    /// A version is a duplicate if this side has a later attempt or, for a module that deduplicates
+    /// operations, has seen an attempt and deleted the item. It is kept if it contains other writes
+    /// that this side has not seen.
     fn repeated_of(&self, holder: &SiblingSet) -> Vec<Dot> {
         if !self.context.has_keys() || !holder.context.has_keys() {
             return Vec::new();
@@ -401,9 +409,8 @@ impl SiblingSet {
         made.map(|(dot, _)| *dot).collect()
     }
 
-    /// Whether this side has seen all of `holder` but this one version, has also replaced
-    /// everything that the other versions of `holder` replace, and has no version that may go for
-    /// the same reason.
+    /// Returns whether this set has seen all of `other` except `dot`, has dropped all versions that
+    /// `other` supersedes, and has no version that could itself be dropped as a duplicate.
     fn holds_all_but(&self, dot: Dot, holder: &SiblingSet) -> bool {
         let mut living = self.siblings.iter();
         living.all(|(dot, version)| {
@@ -413,14 +420,14 @@ impl SiblingSet {
         }) && self.context.covers_all_but(dot, &holder.context)
     }
 
-    /// The key of the client's operation that made this version, if one did: the only key that came
-    /// at the version's time.
+    /// Returns the idempotency key of the operation that produced this version, matched by
+    /// timestamp. Returns `None` if there was none or the match is ambiguous.
     fn operation_key(&self, dot: Dot, version: &Version) -> Option<Actor> {
         let is_keyed = version.stands_for == Some(dot);
         is_keyed.then(|| self.context.only_key_of(version.written_at_us))?
     }
 
-    /// Forgets the oldest actors of a long context; see [`Context::truncate`].
+    /// Drops the oldest actors without a live version from the context; see [`Context::truncate`].
     pub fn truncate(&mut self, max_actors: usize) {
         let siblings = &self.siblings;
         let lives = |actor: Actor| {
@@ -433,7 +440,8 @@ impl SiblingSet {
         self.context.truncate(max_actors, lives);
     }
 
-    /// Whether this module could have made the set; decoders check this for bytes from outside.
+    /// Returns whether the context is valid and covers all siblings. Decoders use this to validate
+    /// untrusted input.
     pub fn is_well_formed(&self) -> bool {
         self.context.is_well_formed() && self.siblings.keys().all(|dot| self.context.covers(*dot))
     }

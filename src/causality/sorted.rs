@@ -1,13 +1,12 @@
-//! A map of few entries, in one piece of memory.
+//! A small map backed by a sorted vector.
 //!
-//! An item has one sibling and a few actors, hardly ever more than a handful. A B-tree has room for
-//! eleven entries in each of its nodes: a kilobyte that is allocated, copied and freed with every
-//! row that is read. Promises: entries lie in the order of their keys, so equal maps are equal
-//! bytes, the same as a `BTreeMap`'s; bytes whose keys are not in ascending order are refused;
-//! memory grows with the entries that arrived, not with a claimed number.
+//! A typical item has one sibling and a few actors. A `BTreeMap` node has 11 slots, so every row
+//! read would allocate, copy and free about a kilobyte.
 //!
-//! Not promised: speed with thousands of entries. A lookup is logarithmic, but each insertion moves
-//! all entries behind it.
+//! Guarantees: the encoding is canonical and equals a `BTreeMap`'s. Decoding rejects unsorted keys
+//! and does not trust the length prefix when allocating.
+//!
+//! Lookups are O(log n) but insertions are O(n), so the map is unsuitable for thousands of entries.
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -16,7 +15,7 @@ use serde::de::{Error, MapAccess, Visitor};
 use serde::ser::SerializeMap;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// The map.
+/// A map for few entries, stored as a vector sorted by key.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct SortedMap<K, V> {
     entries: Vec<(K, V)>,
@@ -29,52 +28,52 @@ impl<K, V> Default for SortedMap<K, V> {
 }
 
 impl<K, V> SortedMap<K, V> {
-    /// A map of nothing.
+    /// Creates an empty map.
     pub const fn new() -> Self {
         SortedMap { entries: Vec::new() }
     }
 
-    /// How many entries there are.
+    /// Returns the number of entries.
     pub fn len(&self) -> usize {
         self.entries.len()
     }
 
-    /// Whether there are none.
+    /// Returns whether the map has no entries.
     pub fn is_empty(&self) -> bool {
         self.entries.is_empty()
     }
 
-    /// The entries, in the order of their keys.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&K, &V)> + DoubleEndedIterator {
         self.entries.iter().map(|(key, value)| (key, value))
     }
 
-    /// The keys, in order.
+    /// Iterates over the keys in order.
     pub fn keys(&self) -> impl ExactSizeIterator<Item = &K> {
         self.entries.iter().map(|(key, _)| key)
     }
 
-    /// The values, in the order of their keys.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl ExactSizeIterator<Item = &V> {
         self.entries.iter().map(|(_, value)| value)
     }
 
-    /// The values, to be changed.
+    /// Iterates mutably over the values in key order.
     pub fn values_mut(&mut self) -> impl Iterator<Item = &mut V> {
         self.entries.iter_mut().map(|(_, value)| value)
     }
 
-    /// The values alone, in the order of their keys.
+    /// Consumes the map and yields its values in key order.
     pub fn into_values(self) -> impl ExactSizeIterator<Item = V> {
         self.entries.into_iter().map(|(_, value)| value)
     }
 
-    /// Keeps the entries for which this holds.
+    /// Keeps only the entries for which `keep` returns true.
     pub fn retain(&mut self, mut keep: impl FnMut(&K, &V) -> bool) {
         self.entries.retain(|(key, value)| keep(key, value));
     }
 
-    /// Forgets everything.
+    /// Removes all entries.
     pub fn clear(&mut self) {
         self.entries.clear();
     }
@@ -85,12 +84,12 @@ impl<K: Ord, V> SortedMap<K, V> {
         self.entries.binary_search_by(|(other, _)| other.cmp(key))
     }
 
-    /// The value of the key.
+    /// Returns the value for `key`, or `None` if it is absent.
     pub fn get(&self, key: &K) -> Option<&V> {
         self.place(key).ok().map(|place| &self.entries[place].1)
     }
 
-    /// The value of the key, to be changed.
+    /// Returns a mutable reference to the value for `key`, or `None` if it is absent.
     pub fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         match self.place(key) {
             Ok(place) => Some(&mut self.entries[place].1),
@@ -98,7 +97,7 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
     }
 
-    /// The value of the key. If it has none, the default is inserted.
+    /// Returns the value for `key`, inserting the default if it is absent.
     pub fn get_or_default(&mut self, key: K) -> &mut V
     where
         V: Default,
@@ -113,12 +112,12 @@ impl<K: Ord, V> SortedMap<K, V> {
         &mut self.entries[place].1
     }
 
-    /// Whether the key has a value.
+    /// Returns whether the map contains `key`.
     pub fn contains_key(&self, key: &K) -> bool {
         self.place(key).is_ok()
     }
 
-    /// Sets the value of the key, and returns the one that it had.
+    /// Inserts an entry and returns the previous value, if any.
     pub fn insert(&mut self, key: K, value: V) -> Option<V> {
         match self.place(&key) {
             Ok(place) => Some(std::mem::replace(&mut self.entries[place].1, value)),
@@ -129,13 +128,13 @@ impl<K: Ord, V> SortedMap<K, V> {
         }
     }
 
-    /// Forgets an entry.
+    /// Removes an entry and returns its value, if any.
     pub fn remove(&mut self, key: &K) -> Option<V> {
         let place = self.place(key).ok()?;
         Some(self.entries.remove(place).1)
     }
 
-    /// The first entry whose key is not less than this one.
+    /// Returns the first entry whose key is at least `key`, if any.
     pub fn first_from(&self, key: &K) -> Option<(&K, &V)> {
         let place = self.entries.partition_point(|(other, _)| other < key);
         self.entries.get(place).map(|(key, value)| (key, value))
@@ -152,7 +151,7 @@ impl<K: Serialize, V: Serialize> Serialize for SortedMap<K, V> {
     }
 }
 
-/// For how many entries the decoder allocates memory when bytes only claim that they follow.
+/// Maximum capacity that the decoder reserves based on an untrusted length prefix.
 const MAX_CLAIMED: usize = 8;
 
 struct Entries<K, V>(PhantomData<(K, V)>);
@@ -192,7 +191,6 @@ mod tests {
     use super::*;
 
     proptest! {
-        /// After any steps, it has the same entries and bytes as a B-tree.
         #[test]
         fn it_is_a_map(steps in prop::collection::vec((0u8..12, 0u8..8, any::<u16>()), 0..60)) {
             let (mut map, mut other) = (SortedMap::new(), BTreeMap::new());

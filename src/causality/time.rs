@@ -1,21 +1,20 @@
-//! The time, as machines get it.
+//! Clock readings that the runtime passes to state machines.
 
-/// The time in two forms: one for people, and one that never goes back.
+/// The current time on the wall clock and the monotonic clock.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Now {
     /// Microseconds since the Unix epoch; may jump in either direction.
     pub wall_us: u64,
-    /// Milliseconds since some moment in this process's life.
+    /// Milliseconds since an arbitrary point in this process's lifetime.
     pub monotonic_ms: u64,
 }
 
-/// After how long without a step a process counts as having stood still. It normally takes a step
-/// every 10 ms, and a busy machine delays it by some hundred. Clients that had sent it requests
-/// before may have given up meanwhile without telling it.
+/// Gap between state machine steps that indicates a process pause. Steps normally run every 10 ms,
+/// or a few hundred under load. Requests received before a pause may have timed out at the client.
 pub const STANDSTILL_MS: u64 = 1_000;
 
 impl Now {
-    /// Whether the process stood still between its last step and this one.
+    /// Returns whether the process was paused since the step at `last`.
     pub fn follows_standstill(&self, last: Now) -> bool {
         self.monotonic_ms >= last.monotonic_ms + STANDSTILL_MS
     }

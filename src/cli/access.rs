@@ -1,8 +1,8 @@
-//! `kinfold access`: the cluster's secret, keys and certificates.
+//! `kinfold access`: manages the cluster secret, access keys and TLS certificates.
 //!
-//! Promises: a new secret or key is shown once, or written to a file that only its owner may read;
-//! it is never taken as an argument, which other users of the machine could see; existing files are
-//! not overwritten.
+//! Guarantees: a new secret or key is either printed once or written to a file that only its owner
+//! can read. Secrets are never passed as arguments, which other local users could see. Existing
+//! files are not overwritten.
 
 mod certificates;
 mod closed;
@@ -28,7 +28,7 @@ use crate::protocol::access::Grant;
 use crate::secret::{MAX_LINES, Secrets};
 use crate::signing::{Nonce, Signed};
 
-/// The path of the keys.
+/// The HTTP path of the access key API.
 const KEYS: &str = "/v1/access/keys";
 
 const GRANTS: &str = "\
@@ -39,51 +39,52 @@ how partition keys begin, by the byte.";
 
 #[derive(Subcommand, Debug)]
 pub enum AccessCommand {
-    /// Make the secret that all nodes of a cluster share
+    /// Generate the secret that all nodes of a cluster share
     Init(InitArgs),
-    /// Make a key, and show it once
+    /// Create an access key and print it once
     #[command(after_help = GRANTS)]
     Create(CreateArgs),
-    /// Show who has keys
+    /// List access keys
     List(SignedArgs),
-    /// Change what a key allows, or until when
+    /// Change the permissions or expiry time of an access key
     #[command(after_help = GRANTS)]
     Grant(GrantArgs),
-    /// Revoke a key for ever, and those that were made with it
+    /// Permanently revoke an access key and all keys created with it
     Revoke(RevokeArgs),
-    /// Make an authority, and certificates for nodes
+    /// Create a certificate authority and node certificates
     Certificates(CertificatesArgs),
 }
 
 #[derive(Args, Debug)]
 pub struct InitArgs {
-    /// Where to put it; copy it to every node
+    /// File to write the secret to; copy it to every node
     #[arg(default_value = "kinfold.secret")]
     file: PathBuf,
-    /// Add a new one below those that are there: the first step of an exchange
+    /// Append a new secret to the file, as the first step of a rotation
     #[arg(long)]
     append: bool,
 }
 
-/// Who asks.
+/// Options for authenticating with the cluster secret.
 #[derive(Args, Debug)]
 pub struct SignedArgs {
-    /// Sign with the cluster's secret instead of showing a key: how the first one is made
+    /// Sign the request with the cluster secret instead of sending an access key; needed to create
+    /// the first key
     #[arg(long, value_name = "FILE")]
     secret_file: Option<PathBuf>,
 }
 
 #[derive(Args, Debug)]
 pub struct CreateArgs {
-    /// Who will use it
+    /// Name of the user or application that the key is for
     name: String,
-    /// What it allows; may be given several times
+    /// Permission to grant; can be repeated
     #[arg(long, value_name = "GRANT", required = true)]
     allow: Vec<String>,
-    /// How long it is good for, like 90d, or until when [default: as long as the key that makes it]
+    /// Lifetime such as 90d, or an expiry time [default: same expiry as the creating key]
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
-    /// Also make the credentials with which programs sign requests of the DynamoDB API
+    /// Also create AWS credentials for signing DynamoDB API requests
     #[arg(long)]
     aws: bool,
     #[command(flatten)]
@@ -92,12 +93,12 @@ pub struct CreateArgs {
 
 #[derive(Args, Debug)]
 pub struct GrantArgs {
-    /// Its name or id, as `kinfold access list` shows it
+    /// Name or id of the access key, as shown by `kinfold access list`
     key: String,
-    /// What it allows from now on, instead of what it did; may be given several times
+    /// Permission that replaces the key's current permissions; can be repeated
     #[arg(long, value_name = "GRANT")]
     allow: Vec<String>,
-    /// How long it is good for from now on, like 90d, until when, or never
+    /// New lifetime such as 90d, an expiry time, or never
     #[arg(long, value_name = "TIME")]
     expires: Option<String>,
     #[command(flatten)]
@@ -106,16 +107,16 @@ pub struct GrantArgs {
 
 #[derive(Args, Debug)]
 pub struct RevokeArgs {
-    /// Its name or id, as `kinfold access list` shows it
+    /// Name or id of the access key, as shown by `kinfold access list`
     key: String,
-    /// Leave the keys that were made with it
+    /// Do not revoke the keys that were created with this key
     #[arg(long)]
     keep_made: bool,
     #[command(flatten)]
     signed: SignedArgs,
 }
 
-/// Sends requests about keys, with a key or with the cluster's secret.
+/// A client for the access key API. Authenticates with an access key or with the cluster secret.
 struct Keeper {
     client: Client,
     secrets: Option<Secrets>,
@@ -125,7 +126,7 @@ impl Keeper {
     fn new(common: &Common, signed: &SignedArgs) -> Result<Self, CliError> {
         let secrets = signed.secret_file.as_deref().map(Secrets::read);
         Ok(Keeper {
-            // A client that signs its requests sends no key.
+            // Requests signed with the cluster secret carry no access key.
             client: match secrets {
                 Some(_) => common.client_without_key()?,
                 None => common.client()?,
@@ -134,7 +135,7 @@ impl Keeper {
         })
     }
 
-    /// Makes a key, and returns the answer about it.
+    /// Creates an access key and returns the response body.
     async fn make(&self, key: &Value) -> Result<Value, CliError> {
         Ok(self.ask(Method::POST, KEYS, key).await?.json()?)
     }
@@ -158,7 +159,8 @@ impl Keeper {
         expect_success(self.client.send(request).await?)
     }
 
-    /// The path of the key with this name or id.
+    /// Returns the API path of the access key with this name or id. Fails if no key or several keys
+    /// match.
     async fn find(&self, key: &str) -> Result<String, CliError> {
         let all: Value = self.ask(Method::GET, KEYS, &Value::Null).await?.json()?;
         let keys = list(&all, "keys");
@@ -234,7 +236,7 @@ pub async fn run(common: &Common, command: AccessCommand) -> Result<(), CliError
     }
 }
 
-/// Warns about the members that have not confirmed a change.
+/// Prints a warning that lists the nodes that did not confirm an access key change in time.
 fn warn_of_unconfirmed(answer: &Value, what: &str) {
     let names: Vec<String> = list(answer, "unconfirmed").iter().map(cell).collect();
     if !names.is_empty() {
@@ -245,7 +247,8 @@ fn warn_of_unconfirmed(answer: &Value, what: &str) {
     }
 }
 
-/// Warns that `t1` also covers `t10`, which few people mean.
+/// Warns about key prefixes that do not end in a separator: `t1` also matches `t10`, which is
+/// rarely intended.
 fn warn_of_prefixes(allow: &[String]) {
     for grant in allow {
         if grant.parse::<Grant>().is_ok_and(|grant| grant.ends_within_word()) {
@@ -257,7 +260,7 @@ fn warn_of_prefixes(allow: &[String]) {
     }
 }
 
-/// A new random secret.
+/// Generates a random cluster secret.
 fn new_secret() -> Secrets {
     Secrets::one(Dice::from_system().bytes())
 }
@@ -266,7 +269,7 @@ fn init(output: &Output, args: &InitArgs) -> Result<(), CliError> {
     let made = new_secret();
     let line = format!("{}\n", made.line());
     if args.append {
-        // The existing file must have valid secrets, and room for one more.
+        // The existing file must be valid and below the maximum number of secrets.
         if Secrets::read(&args.file)?.fingerprints().len() >= MAX_LINES {
             let text = format!(
                 "{} has {MAX_LINES} lines already; delete the oldest first",
@@ -316,7 +319,7 @@ async fn create(output: &Output, keeper: &Keeper, args: &CreateArgs) -> Result<(
         return output.json(&made);
     }
     warn_of_unconfirmed(&made, "not every node knows the key yet");
-    // The key is alone on its line, so that scripts can put it into a file or variable.
+    // Print the key on its own line, so that scripts can capture it.
     output.line(&cell(&made["key"]))?;
     for name in ["aws_access_key_id", "aws_secret_access_key"] {
         if let Some(value) = made[name].as_str() {
@@ -351,7 +354,7 @@ fn show_all(output: &Output, all: &Value) -> Result<(), CliError> {
     output.table(&header, rows)
 }
 
-/// A key from a file, or from standard input for `-`.
+/// Reads an access key from a file, or from stdin if the path is `-`.
 pub fn read_key(source: &Path) -> Result<String, CliError> {
     let text = match source.as_os_str() == "-" {
         true => std::io::read_to_string(std::io::stdin())

@@ -1,4 +1,4 @@
-//! `kinfold backup`: all items in one SQLite file, and what changed since.
+//! `kinfold backup`: incremental backups of all items into one SQLite file.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -29,18 +29,18 @@ Examples:
   kinfold backup verify all.backup --max-age 26h
   sqlite3 all.backup \"select value from items where partition_key = 'alice'\"";
 
-/// How long a request may take: a page waits for clients.
+/// Timeout for one backup request. It is long because nodes serve backup reads at background
+/// priority.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many requests are under way at a time, for each endpoint and in all: while a node sends one
-/// page, it can read the next.
+/// Concurrent requests per endpoint, so that a node can read the next page while it sends the
+/// current one.
 const PER_ENDPOINT: usize = 2;
 const MAX_REQUESTS: usize = 8;
 
-/// How far a backup's time may be ahead of this machine's clock, in microseconds: clocks differ by
-/// less.
+/// How far a backup's timestamp may be ahead of the local clock, in microseconds.
 const SAME_TIME_US: u64 = 60_000_000;
 
-/// Keeps all items in one file, or adds to it what changed since
+/// Create a backup file, or update one incrementally
 #[derive(Args, Debug)]
 #[command(
     after_help = EXAMPLES,
@@ -48,25 +48,25 @@ const SAME_TIME_US: u64 = 60_000_000;
     subcommand_negates_reqs = true
 )]
 pub struct BackupArgs {
-    /// A SQLite file; made if it is not there
+    /// SQLite backup file; created if it does not exist
     #[arg(required = true)]
     file: Option<PathBuf>,
-    /// Only this table; may be given several times
+    /// Back up only this table; can be repeated
     #[arg(long, value_name = "NAME")]
     table: Vec<String>,
-    /// Keep earlier states for so long, like 30d; remembered in the file
+    /// Retain earlier states for this duration, such as 30d; the setting is saved in the file
     #[arg(long, value_name = "SPAN")]
     keep: Option<String>,
-    /// Read everything, also what seems unchanged
+    /// Read all items, including those that appear unchanged
     #[arg(long)]
     full: bool,
-    /// Copies that must be read of each item, instead of a majority
+    /// Number of replicas to read for each item, instead of a majority
     #[arg(long, value_name = "R")]
     r: Option<u32>,
-    /// Take a table out of the file that the cluster does not have any more
+    /// Remove a dropped table from the backup file
     #[arg(long, value_name = "TABLE")]
     forget: Vec<String>,
-    /// Write when the backup was finished to this file, for Prometheus' node exporter
+    /// Write backup metrics to this file, for the Prometheus node exporter
     #[arg(long, value_name = "FILE")]
     metrics: Option<PathBuf>,
     #[command(subcommand)]
@@ -75,24 +75,24 @@ pub struct BackupArgs {
 
 #[derive(Subcommand, Debug)]
 pub enum BackupCommand {
-    /// Check a file, without any node
+    /// Verify a backup file offline
     Verify {
         file: PathBuf,
-        /// Fail if the newest backup is older, like 26h
+        /// Fail if the latest backup is older than this duration, such as 26h
         #[arg(long, value_name = "SPAN")]
         max_age: Option<String>,
     },
 }
 
-/// A span like `30d`, in milliseconds.
+/// Parses the duration given for `flag`, such as `30d`, into milliseconds.
 fn span(flag: &str, text: &str) -> Result<u64, CliError> {
     span_ms(text).ok_or_else(|| {
         CliError::Usage(format!("{flag} is {text:?}; write a span with its unit, like 30d or 26h"))
     })
 }
 
-/// One client for each request at a time. They begin with different endpoints, so that all of them
-/// are used.
+/// Creates one client per concurrent request. Each starts at a different endpoint to spread the
+/// load.
 pub fn sources(common: &Common) -> Result<Vec<Source>, CliError> {
     let endpoints: Vec<&str> = common.endpoint.split(',').collect();
     let count = (endpoints.len() * PER_ENDPOINT).min(MAX_REQUESTS);
@@ -107,7 +107,7 @@ pub fn sources(common: &Common) -> Result<Vec<Source>, CliError> {
     sources.collect()
 }
 
-/// Shows the progress to people.
+/// Returns a callback that draws a progress spinner on stderr, unless `--json` is set.
 pub fn watcher(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
     let target = match output.json {
         true => ProgressDrawTarget::hidden(),
@@ -125,7 +125,7 @@ pub fn watcher(output: &Output) -> impl FnMut(&Progress) + Send + use<> {
     }
 }
 
-/// Runs blocking work on a thread that may block.
+/// Runs `work` on Tokio's blocking thread pool, propagating panics.
 pub async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, kinfold_backup::BackupError> + Send + 'static,
 ) -> Result<T, CliError> {
@@ -195,7 +195,7 @@ pub async fn run(common: &Common, args: BackupArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// A number with its noun: `1 item`, `2 items`.
+/// Formats a count with a singular or plural noun: `1 item`, `2 items`.
 pub fn many(count: u64, one: &str) -> String {
     match count {
         1 => format!("1 {one}"),
@@ -203,7 +203,7 @@ pub fn many(count: u64, one: &str) -> String {
     }
 }
 
-/// The metrics of a backup, for Prometheus.
+/// Formats a backup's metrics in the Prometheus text format.
 fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
     let name = file.file_name().unwrap_or_default().to_string_lossy();
     let name = name.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
@@ -226,8 +226,7 @@ fn metrics(file: &Path, finished_s: u64, items: u64, took_ms: u64) -> String {
     lines.concat()
 }
 
-/// Writes a file that another program may read at any time: it finds either the old file or the new
-/// one.
+/// Replaces a file atomically, so that a concurrent reader never sees a partial write.
 fn write_whole(path: &Path, text: &str) -> Result<(), CliError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");
@@ -280,7 +279,8 @@ async fn check(output: &Output, file: PathBuf, max_age: Option<&str>) -> Result<
         None => (String::new(), report.finished_us),
     };
     let age = Duration::from_secs(now_us.saturating_sub(oldest_us) / 1_000_000);
-    // Such a backup would count as fresh for that long, even if no further ones were made.
+    // Reject a backup dated in the future: it would keep passing `--max-age` even if backups
+    // stopped.
     if max_age_ms.is_some() && oldest_us > now_us.saturating_add(SAME_TIME_US) {
         return Err(CliError::BackupOfTomorrow {
             file: shown(&file),

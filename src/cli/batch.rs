@@ -1,4 +1,4 @@
-//! `kinfold batch`: many requests for items at once.
+//! `kinfold batch`: sends a file of item requests in batches.
 
 use std::path::{Path, PathBuf};
 
@@ -22,18 +22,18 @@ Examples:
   echo '{\"get\":{\"table\":\"carts\",\"partition_key\":\"alice\"}}' | kinfold batch -
   kinfold batch orders.ndjson --json | jq '.answers[] | select(.status >= 400)'";
 
-/// Sends many requests for items at once
+/// Send a batch of item requests
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct BatchArgs {
-    /// The file with the requests; - reads standard input
+    /// File containing the requests, or - for standard input
     file: PathBuf,
-    /// How long the node may take over each batch, in milliseconds
+    /// Server-side timeout for each batch, in milliseconds
     #[arg(long, value_name = "MS")]
     timeout_ms: Option<u64>,
 }
 
-/// The text of a file with requests; `-` is standard input.
+/// Reads a request file as UTF-8 text. The path `-` means stdin.
 pub fn read(file: &Path) -> Result<String, CliError> {
     let is_input = file.as_os_str() == "-";
     let bytes = item::read_input((!is_input).then_some(file))?;
@@ -43,7 +43,8 @@ pub fn read(file: &Path) -> Result<String, CliError> {
     Ok(text.to_owned())
 }
 
-/// The requests in a text.
+/// Parses requests given as NDJSON, as a JSON array, or as a `{"requests": [...]}` body. Fails if
+/// there are none.
 pub fn requests(text: &str) -> Result<Vec<&RawValue>, CliError> {
     #[derive(Deserialize)]
     struct Body<'a> {
@@ -88,7 +89,8 @@ pub async fn run(common: &Common, args: BatchArgs) -> Result<(), CliError> {
         let (told, not_done) = match answers_of(reply) {
             Ok(told) => told,
             Err(error) => {
-                // Only this program has the answers of the earlier batches.
+                // Print the responses of earlier batches before failing, because they cannot be
+                // retrieved again.
                 if done > 0 {
                     show(&output, &answers, failed)?;
                 }
@@ -109,9 +111,10 @@ pub async fn run(common: &Common, args: BatchArgs) -> Result<(), CliError> {
     }
 }
 
-/// The answers, and how many of them are failures.
+/// Returns the per-request responses and the number of failures. Fails if the batch was rejected as
+/// a whole.
 fn answers_of(reply: Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
-    // A batch that failed in part is answered with a problem that has all answers.
+    // A partly failed batch returns an error whose body still contains all responses.
     let reply = match reply.problem().code.as_str() {
         "batch_incomplete" => reply,
         _ => expect_success(reply)?,
@@ -119,7 +122,7 @@ fn answers_of(reply: Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
     told(&reply)
 }
 
-/// The answers in a reply, and how many it says have failed.
+/// Decodes the per-request responses and the failure count from a response body.
 pub fn told(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
     #[derive(Deserialize)]
     struct Answers {
@@ -133,7 +136,7 @@ pub fn told(reply: &Reply) -> Result<(Vec<Box<RawValue>>, usize), CliError> {
 
 pub fn show(output: &Output, answers: &[Box<RawValue>], failed: usize) -> Result<(), CliError> {
     if output.json {
-        // The answers are printed unchanged: parsing them would cut the digits of long numbers.
+        // Print the raw JSON, because parsing would lose the precision of large numbers.
         let texts: Vec<&str> = answers.iter().map(|answer| answer.get()).collect();
         return output.line(&format!("{{\"answers\":[{}],\"failed\":{failed}}}", texts.join(",")));
     }

@@ -1,9 +1,9 @@
-//! `kinfold bench`: loads a cluster, and measures how fast it is.
+//! `kinfold bench`: runs a load test against a cluster and reports throughput and latency.
 //!
-//! Promises: conditions that would make the figures wrong (a table that does not exist or takes no
-//! values, missing items, a node that is down) are refused before the measurement; progress goes to
-//! standard error and only to a terminal; Ctrl-C ends the run early and prints the figures so far;
-//! the exit code is 0 only when at least one operation was carried out.
+//! Guarantees: conditions that would invalidate the results (a missing or incompatible table,
+//! missing items, a node that is down) are rejected before the measurement starts. Progress goes to
+//! stderr, and only on a terminal. Ctrl-C stops the run early and prints the results so far. The
+//! exit code is 0 only if at least one operation succeeded.
 
 use std::fs::File;
 use std::io::{IsTerminal, Write};
@@ -30,23 +30,24 @@ use crate::bench::workload::Workload;
 use crate::bench::{BenchError, LoadPlan, Rate, plot, report};
 use crate::clock::Dice;
 
-/// How long the client waits for an answer by default: longer than a node waits for its replicas,
-/// so that the node's error arrives.
+/// The default client timeout. It is longer than a node's quorum timeout, so that the node's error
+/// response arrives first.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How much longer the client waits than the node, if the node has a timeout of its own.
+/// Added to `--timeout-ms` to get the client timeout.
 const MORE_PATIENCE: Duration = Duration::from_secs(5);
-/// By default the client uses one of this many cores: if nodes run on the same machine, they need
-/// the others.
+/// By default the load generator uses one thread per this many cores, leaving the rest to nodes on
+/// the same machine.
 const CORES_PER_THREAD: usize = 4;
-/// A load that needs more threads needs more machines.
+/// Maximum number of load generator threads. A heavier load needs more client machines.
 const MAX_THREADS: u64 = 64;
-/// A node refuses more connections than this.
+/// Maximum value of `--connections`, equal to a node's connection limit.
 const MAX_CONNECTIONS: u64 = 16_384;
-/// The largest value that a table can be set to accept, in bytes.
+/// Maximum value of `--value-bytes`: the highest value size limit that a table can have.
 const MAX_VALUE_BYTES: u64 = 16 << 20;
-/// Larger numbers of items have no exact fraction.
+/// Maximum value of `--keys`. Key selection uses floating point, which is inexact for larger
+/// counts.
 const MAX_KEYS: u64 = 1 << 40;
-/// How many bits distinguish one run from another.
+/// Number of random bits in a benchmark run's id.
 const RUN_BITS: u32 = 32;
 
 const EXAMPLES: &str = "\
@@ -73,98 +74,95 @@ Examples:
   kinfold bench --table bench --no-load --rate 5000 --seconds 60 --plot bench.svg
   kinfold bench --table bench --workload put --connections 256 --pids $(pgrep -d, -x kinfold)";
 
-/// Loads a cluster, and says how fast it is
+/// Run a load test and report throughput and latency
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct BenchArgs {
-    /// The nodes to ask, separated by commas; connections take turns. Instead of
-    /// --endpoint
+    /// Comma-separated nodes to spread the connections over; overrides --endpoint
     #[arg(long, value_name = "A,B,C", value_delimiter = ',')]
     server: Vec<String>,
-    /// A table of values; make one for this, since items stay in it
+    /// Table to use; create a dedicated one, because the items are not deleted afterwards
     #[arg(long)]
     table: String,
-    /// What to do
+    /// Workload to run
     #[arg(long, value_enum, default_value = "a")]
     workload: WorkloadArg,
-    /// How many operations go into a request, with --workload put and get
+    /// Operations per request, for the put and get workloads
     #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u64).range(1..=1_000))]
     batch: u64,
-    /// How many items there are at first
+    /// Number of items to load before the run
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..=MAX_KEYS))]
     keys: u64,
-    /// How popular keys are, instead of what the workload has
+    /// Key distribution, overriding the workload's default
     #[arg(long, value_enum)]
     distribution: Option<DistributionArg>,
-    /// How long values are
+    /// Size of each value, in bytes
     #[arg(long, default_value_t = 900, value_parser = clap::value_parser!(u64).range(0..=MAX_VALUE_BYTES))]
     value_bytes: u64,
-    /// How many connections, over all nodes; each carries one request at a time
+    /// Total number of connections; each has one request in flight at a time
     #[arg(long, default_value_t = 32, value_parser = clap::value_parser!(u64).range(1..=MAX_CONNECTIONS))]
     connections: u64,
-    /// How long to measure
+    /// Duration of the measurement, in seconds
     #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// How long to do the same before, uncounted
+    /// Duration of the unmeasured warm-up
     #[arg(long, value_name = "SECONDS", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=3_600))]
     warmup: u64,
-    /// How many requests a second, whatever becomes of those before (open loop)
+    /// Send requests at this fixed rate, without waiting for responses (open loop)
     #[arg(long, value_name = "OPS_PER_SECOND", value_parser = rate)]
     rate: Option<f64>,
-    /// How requests come in an open loop
+    /// Arrival process of an open-loop run
     #[arg(long, value_enum, default_value = "poisson", requires = "rate")]
     arrivals: ArrivalsArg,
-    /// The share of writes, from 0 to 1, that are sent without a context
+    /// Fraction of writes, from 0 to 1, that are sent without a causal context
     #[arg(long, value_name = "SHARE", default_value_t = 0.0, value_parser = share)]
     conflicts: f64,
-    /// Who remembers contexts: each connection its own, as apart clients do, or all
-    /// together, as one client
+    /// Cache causal contexts per connection (independent clients) or shared (one client)
     #[arg(long, value_enum, default_value = "connection")]
     contexts: ContextsArg,
     #[command(flatten)]
     quorum: QuorumArgs,
-    /// Which operations and keys are drawn; the same seed draws the same
+    /// Random seed; the same seed gives the same operations and keys
     #[arg(long, default_value_t = 1)]
     seed: u64,
-    /// How many threads carry the connections; a quarter of the cores if not said
+    /// Number of client threads [default: a quarter of the cores]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=MAX_THREADS))]
     threads: Option<u64>,
-    /// Processes on this machine whose processor time is told, as `pgrep -d, -x
-    /// kinfold` prints them
+    /// Local processes to report CPU time for, as printed by `pgrep -d, -x kinfold`
     #[arg(long, value_delimiter = ',', value_name = "PID,…")]
     pids: Vec<u32>,
-    /// Draw the figures into this file
+    /// Write a chart of the results to this file
     #[arg(long, value_name = "FILE.svg", conflicts_with = "load_only")]
     plot: Option<PathBuf>,
-    /// Load the items, and no more
+    /// Load the items and exit
     #[arg(long, conflicts_with = "no_load")]
     load_only: bool,
-    /// Do not load items: they are there
+    /// Skip loading, because the items already exist
     #[arg(long)]
     no_load: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum WorkloadArg {
-    /// Half reads, half updates
+    /// YCSB A: 50% reads, 50% updates
     A,
-    /// 95 % reads, 5 % updates
+    /// YCSB B: 95% reads, 5% updates
     B,
-    /// Reads
+    /// YCSB C: reads only
     C,
-    /// 95 % reads of the newest, 5 % inserts
+    /// YCSB D: 95% reads of recent items, 5% inserts
     D,
-    /// 95 % scans of up to 100 items, 5 % inserts
+    /// YCSB E: 95% scans of up to 100 items, 5% inserts
     E,
-    /// Half reads, half read-modify-writes
+    /// YCSB F: 50% reads, 50% read-modify-writes
     F,
-    /// Inserts
+    /// Inserts only
     Put,
-    /// Reads, of all items alike
+    /// Reads only, uniformly distributed
     Get,
     /// Scans of 100 items
     List,
-    /// Read-modify-writes
+    /// Read-modify-writes only
     Rmw,
 }
 
@@ -187,11 +185,11 @@ impl From<WorkloadArg> for Workload {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum DistributionArg {
-    /// Some far more than others
+    /// A few hot keys get most requests
     Zipfian,
-    /// All alike
+    /// All keys are equally likely
     Uniform,
-    /// The newer the more
+    /// Recently inserted keys are the most likely
     Latest,
 }
 
@@ -207,9 +205,9 @@ impl From<DistributionArg> for Distribution {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum ArrivalsArg {
-    /// As from many clients that do not know of each other
+    /// Random intervals, as from many independent clients
     Poisson,
-    /// As from a clock
+    /// Fixed intervals
     Even,
 }
 
@@ -277,15 +275,14 @@ impl BenchArgs {
     }
 }
 
-/// What is known of the cluster before the run.
+/// Information about the table and cluster, collected before the benchmark.
 struct Surveyed {
     has_sort_keys: bool,
-    /// How many members are up.
+    /// Number of cluster members that are up.
     members: usize,
 }
 
-/// Asks every node whether it serves the table, and whether the table accepts the writes of this
-/// run.
+/// Checks that every endpoint serves the table and that the table accepts the benchmark's writes.
 async fn survey(args: &BenchArgs, endpoints: &str, access: &Access) -> Result<Surveyed, CliError> {
     let path = format!("/v1/tables/{}", segment(args.table.as_bytes()));
     let mut definition = Value::Null;
@@ -322,7 +319,7 @@ async fn survey(args: &BenchArgs, endpoints: &str, access: &Access) -> Result<Su
     })
 }
 
-/// Runs the command.
+/// Runs `kinfold bench`.
 pub async fn run(common: &Common, args: BenchArgs) -> Result<(), CliError> {
     let output = common.output();
     let endpoints = match args.server.is_empty() {
@@ -343,7 +340,8 @@ pub async fn run(common: &Common, args: BenchArgs) -> Result<(), CliError> {
         }));
     }
     run::see_processes(&args.pids)?;
-    // The file is opened at once, since an error after the measurement would lose the picture.
+    // Open the plot file now, so that a bad path is reported before the measurement rather than
+    // after it.
     let picture = args.plot.as_deref().map(Picture::create).transpose()?;
     let plan = args.plan(servers, &access, surveyed.has_sort_keys);
     let needs_items = plan.workload.needs_items(plan.conflicts);
@@ -379,7 +377,7 @@ pub async fn run(common: &Common, args: BenchArgs) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The file for the chart.
+/// The output file for `--plot`.
 struct Picture<'a> {
     path: &'a Path,
     file: File,
@@ -387,7 +385,7 @@ struct Picture<'a> {
 
 impl<'a> Picture<'a> {
     fn create(path: &'a Path) -> Result<Self, CliError> {
-        // The file is not emptied yet, so that the chart of an earlier run stays if this one fails.
+        // Do not truncate yet, so that an earlier chart survives if this run fails.
         let mut options = File::options();
         let opened = options.write(true).create(true).truncate(false).open(path);
         let file = opened.map_err(|source| CliError::File { path: path.to_owned(), source })?;
@@ -402,11 +400,11 @@ impl<'a> Picture<'a> {
     }
 }
 
-/// Ends when the process is told to stop. If signals are not available this never ends, and a
-/// signal ends the process as usual.
+/// Completes on a shutdown signal. If signal handlers cannot be installed, never completes, and
+/// signals terminate the process as usual.
 async fn stopped() {
     match serve::shutdown_signal().await {
-        // The run waits for operations that are under way, unless a second signal comes.
+        // The run waits for in-flight operations, unless a second signal arrives.
         Ok(()) => serve::exit_on_second_signal(),
         Err(_) => std::future::pending().await,
     }

@@ -1,4 +1,5 @@
-//! `kinfold changes`: lists the items of a table that changed, each in its present state.
+//! `kinfold changes`: reads a table's change feed, which returns the current state of each changed
+//! item.
 
 use std::time::Duration;
 
@@ -24,34 +25,34 @@ Examples:
   kinfold changes carts --follow           shows what changes, until Ctrl-C
   kinfold changes carts --start --json     everything that is kept, for a script";
 
-/// How long a node waits for a change before it answers without one.
+/// How long the node waits for a change before it returns an empty page.
 const WAIT: &str = "10s";
 const WAIT_MS: u64 = 10_000;
-/// How long to wait before a cluster that could not answer is asked again.
+/// Delay before retrying when the cluster is unavailable.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The most items that an answer has.
+/// Maximum number of changes per response.
 const LIMIT: &str = "1000";
 
-/// A node's answer. Items keep their original text, since parsing them would cut the digits of long
-/// numbers.
+/// One page of the change feed. Items stay raw JSON, because parsing would lose the precision of
+/// large numbers.
 #[derive(Deserialize)]
 struct Page {
     items: Vec<Box<RawValue>>,
     cursor: String,
 }
 
-/// Shows which items changed
+/// Read or follow a table's change feed
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ChangesArgs {
     table: String,
-    /// Go on until Ctrl-C, through the death of nodes
+    /// Keep waiting for new changes until interrupted, retrying if nodes fail
     #[arg(long)]
     follow: bool,
-    /// Begin with the oldest change that is kept
+    /// Start from the oldest retained change
     #[arg(long, conflicts_with = "cursor")]
     start: bool,
-    /// Go on behind this place
+    /// Resume after this cursor
     #[arg(long)]
     cursor: Option<String>,
 }
@@ -105,7 +106,7 @@ pub async fn run(common: &Common, args: ChangesArgs) -> Result<(), CliError> {
     }
 }
 
-/// Prints each change on a line of its own, since the number of changes is not known in advance.
+/// Prints one change as a line. Changes are streamed, so they cannot be aligned in a table.
 fn show(output: &Output, item: &Value) -> Result<(), CliError> {
     let key = match item.get("sort_key").or(item.get("sort_key_base64")) {
         Some(_) => format!("{}/{}", shown(item, "partition_key"), shown(item, "sort_key")),

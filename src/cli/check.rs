@@ -1,7 +1,8 @@
-//! `kinfold reconciler check`: the law check of an upload, without a server.
+//! `kinfold reconciler check`: runs the law check (property tests of a merge module) locally, as a
+//! node does on upload.
 //!
-//! Promises: a counterexample is shown whole, with the command that finds it again; the exit code
-//! is 0 only when cases were tried and none of them broke a law.
+//! Guarantees: a counterexample is printed in full, with the command that reproduces it. The exit
+//! code is 0 only if some cases ran and none violated a law.
 
 use std::ops::ControlFlow;
 use std::path::PathBuf;
@@ -35,25 +36,25 @@ Exit codes:
   0 no counterexample   1 a counterexample, or no module   2 wrong usage
   6 unchecked: the module decided none of the cases, so nothing is known of it";
 
-/// Searches for siblings that a module folds differently depending on their order
+/// Test whether a module's merge result depends on the order, grouping or repetition of siblings
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct CheckArgs {
-    /// The module: a WebAssembly component, or a core module that carries its type
+    /// Module file: a WebAssembly component, or a core module with embedded type information
     file: PathBuf,
-    /// Draw cases from the files of this folder, one value (or operation) in
-    /// each, instead of the module's own samples
+    /// Generate cases from the files in this directory (one value or operation each) instead of the
+    /// module's own samples
     #[arg(long, value_name = "DIR")]
     samples: Option<PathBuf>,
-    /// How many cases to try
+    /// Number of test cases
     #[arg(long, default_value_t = DEFAULT_CASES)]
     cases: u64,
-    /// Try the cases of an earlier run again
+    /// Random seed, to reproduce an earlier run
     #[arg(long)]
     seed: Option<u64>,
 }
 
-/// Why a module could not be checked.
+/// An error that prevented the law check from running.
 #[derive(Debug, thiserror::Error)]
 pub enum CheckError {
     #[error("{}: {source}; nodes would refuse it too", file.display())]
@@ -64,7 +65,7 @@ pub enum CheckError {
     Sandbox(#[from] SandboxError),
 }
 
-/// A report, with the arguments of its check.
+/// The report of a law check, with its arguments and duration.
 struct Checked<'a> {
     args: &'a CheckArgs,
     report: Report,
@@ -73,7 +74,7 @@ struct Checked<'a> {
     took_us: u64,
 }
 
-/// Runs the check on this thread, which has nothing else to do.
+/// Runs the law check, blocking the current thread.
 pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
     let output = common.output();
     let bytes = item::read_input(Some(&args.file))?;
@@ -127,8 +128,7 @@ pub fn run(common: &Common, args: &CheckArgs) -> Result<(), CliError> {
     }
 }
 
-/// Shows people the progress of the check; hidden where standard error is no terminal, and with
-/// `--json`.
+/// Returns a progress bar on stderr. It is hidden with `--json` or if stderr is not a terminal.
 fn progress_bar(output: &Output, cases: u64) -> ProgressBar {
     let target =
         if output.json { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
@@ -194,7 +194,7 @@ impl Checked<'_> {
         document
     }
 
-    /// The command that checks this module again, without seed and cases.
+    /// Returns the command line that repeats this check, without `--seed` and `--cases`.
     fn command(&self) -> String {
         let mut command = format!("kinfold reconciler check {}", self.args.file.display());
         if let Some(folder) = &self.args.samples {
@@ -226,7 +226,7 @@ impl Checked<'_> {
         lines.join("\n")
     }
 
-    /// The cost of the check, and the largest cost of a single call.
+    /// Formats the check's throughput and the peak resource use of a single module call.
     fn figures(&self) -> Vec<String> {
         let report = &self.report;
         let mut lines = vec![format!(
@@ -251,7 +251,7 @@ impl Checked<'_> {
     }
 }
 
-/// A number with a comma before every third digit.
+/// Formats a number with commas as thousands separators.
 fn grouped(number: u64) -> String {
     let digits = number.to_string();
     let mut text = String::new();

@@ -1,4 +1,4 @@
-//! `kinfold cluster`: shows the nodes and where an item lies, and removes nodes.
+//! `kinfold cluster`: shows cluster status and replica placement, and drains or removes nodes.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -16,38 +16,38 @@ use crate::logging;
 
 #[derive(Subcommand, Debug)]
 pub enum ClusterCommand {
-    /// Show the nodes as one of them sees them
+    /// Show the cluster's members, as seen by one node
     Status,
-    /// Say whether a node serves, for health checks: exit code 0, or 5
+    /// Check whether a node is ready; exits with 0 if it is and 5 if not
     #[command(after_help = READY_HELP)]
     Ready,
-    /// Show which nodes an item lies on
+    /// Show which nodes store an item
     Ring {
         table: String,
-        /// The partition key: any bytes
+        /// Partition key (arbitrary bytes)
         key: OsString,
     },
-    /// Let the node at --endpoint leave: it hands over its data, then may be stopped
+    /// Decommission the node at --endpoint; it can be stopped once it has transferred its data
     #[command(after_help = LEAVE_HELP)]
     Leave,
-    /// Send clients to other nodes, before the node at --endpoint is stopped
+    /// Drain clients from the node at --endpoint before stopping it
     #[command(after_help = DRAIN_HELP)]
     Drain {
-        /// Have clients come again
+        /// Stop draining and accept clients again
         #[arg(long)]
         end: bool,
     },
-    /// Go on without nodes that are gone for good, where strict tables have lost their majority
+    /// Recover strict tables that lost their quorum because nodes are permanently lost
     #[command(after_help = RECOVER_HELP)]
     Recover {
-        /// Their names or ids, with commas
+        /// Comma-separated names or ids of the lost nodes
         #[arg(long, value_name = "NODES")]
         lost: String,
     },
-    /// Remove a dead node for good: the others take over its share
+    /// Permanently remove a dead node; the other nodes take over its partitions
     #[command(after_help = REMOVE_HELP)]
     Remove {
-        /// Its name or id, as `kinfold cluster status` shows it
+        /// Name or id of the node, as shown by `kinfold cluster status`
         node: String,
     },
 }
@@ -116,7 +116,8 @@ pub async fn run(common: &Common, command: ClusterCommand) -> Result<(), CliErro
     }
 }
 
-/// Refuses several endpoints, since it would be chance to which node the command goes.
+/// Fails if `--endpoint` lists several nodes, because the command would then act on an arbitrary
+/// one.
 fn require_one_node(common: &Common) -> Result<(), CliError> {
     match common.endpoint.contains(',') {
         true => Err(CliError::Usage("name the one node that is meant with --endpoint".to_owned())),
@@ -257,8 +258,9 @@ fn status(output: &Output, answer: &Value) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The members' access modes and secrets; empty if no member needs keys. Members that differ are
-/// listed apart: a cluster of which half the nodes serve every client is open.
+/// Returns one line per combination of authentication mode and secrets, or no lines if
+/// authentication is off everywhere. Differences matter: a single node without authentication
+/// exposes the whole cluster.
 fn access(members: &[Value]) -> Vec<String> {
     let mut alike: BTreeMap<(String, String), Vec<String>> = BTreeMap::new();
     for member in members {
@@ -267,7 +269,7 @@ fn access(members: &[Value]) -> Vec<String> {
             true => "no secret".to_owned(),
             false => format!("secrets {}", secrets.join(" and ")),
         };
-        // A release without access keys does not need any.
+        // Older releases do not report a mode, because they have no authentication.
         let mode = member["access"].as_str().unwrap_or("off");
         let posture = (mode.to_owned(), secrets);
         alike.entry(posture).or_default().push(cell(&member["node"]));
@@ -284,7 +286,7 @@ fn access(members: &[Value]) -> Vec<String> {
     .collect()
 }
 
-/// How far a clock is ahead, in milliseconds: gossip does not measure it more precisely.
+/// Formats a clock offset in milliseconds, which is about the precision of the gossip measurement.
 fn clock_offset(microseconds: i64) -> String {
     format!("{:+.1}ms", microseconds as f64 / 1000.0)
 }

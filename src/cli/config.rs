@@ -1,4 +1,4 @@
-//! `kinfold config`: checks a node's settings before it is started, and shows their present values.
+//! `kinfold config`: validates a node's config and shows its effective settings.
 
 use std::path::PathBuf;
 
@@ -23,10 +23,10 @@ cluster ran: `kinfold table show` has what counts there.";
 
 #[derive(Subcommand, Debug)]
 pub enum ConfigCommand {
-    /// Check a config file, with the secret and the certificate that it names
+    /// Validate a config file, including the secret and certificate that it refers to
     #[command(after_help = CHECK_HELP)]
     Check(CheckArgs),
-    /// Show every setting that a node would have, and where it was said
+    /// Show a node's effective settings and the source of each
     #[command(after_help = SHOW_HELP)]
     Show(NodeConfigArgs),
 }
@@ -106,7 +106,7 @@ fn show(output: &Output, config: &Config) -> Result<(), CliError> {
     output.table(&["setting", "value", "from"], rows.collect())
 }
 
-/// Where a setting comes from, in the form that errors have.
+/// Formats the source of a setting, in the same form as config errors.
 fn from(setting: &Setting, file: &str) -> String {
     match setting.origin {
         Origin::Default => "default".to_owned(),

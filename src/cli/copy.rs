@@ -1,4 +1,4 @@
-//! `kinfold table copy`: a strict table from one that is in use, and the change over to it.
+//! `kinfold table copy`: copies a live table into a new strict table and switches over to it.
 
 use clap::Args;
 use clap::builder::PossibleValuesParser;
@@ -22,18 +22,18 @@ Examples:
   kinfold table copy stock stock2 --consistency strict --switch   then stock2 takes its place
   kinfold table set stock --moved-to ''                           has stock take writes again";
 
-/// Copies a table that is in use to a new one that is strict
+/// Copy a live table into a new strict table
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct CopyArgs {
-    /// The table to copy
+    /// Source table
     old: String,
-    /// The table that is made
+    /// Destination table to create
     new: String,
-    /// What the new table promises: each item has one value, decided by a majority of its nodes
+    /// Consistency model of the new table; strict tables are linearizable
     #[arg(long, required = true, value_parser = PossibleValuesParser::new(["strict"]))]
     consistency: String,
-    /// Have NEW take the place of OLD, which refuses writes from then on
+    /// Switch over to NEW after copying; OLD then rejects writes
     #[arg(long)]
     switch: bool,
 }
@@ -51,7 +51,7 @@ pub async fn run(common: &Common, args: CopyArgs) -> Result<(), CliError> {
     show(&output, &plan, &copied?)
 }
 
-/// Shows which items cannot go over.
+/// Prints the items that could not be copied because of conflicts.
 fn list_conflicts(output: &Output, error: &BackupError) -> Result<(), CliError> {
     let BackupError::Conflicts { conflicts, more, .. } = error.cause() else {
         return Ok(());

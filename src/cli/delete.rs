@@ -19,14 +19,14 @@ Examples:
   kinfold delete profiles alice --context-file ctx
   kinfold delete locks report --if-match \"$TAG\"";
 
-/// Deletes an item
+/// Delete an item
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct DeleteArgs {
     table: String,
-    /// The partition key: any bytes
+    /// Partition key (arbitrary bytes)
     key: OsString,
-    /// The sort key, in tables that have them
+    /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
     #[command(flatten)]
     matching: MatchArgs,

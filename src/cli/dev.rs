@@ -1,4 +1,5 @@
-//! `kinfold dev`: runs up to three nodes in one process, and shows examples to try with them.
+//! `kinfold dev`: runs a development cluster of up to three nodes in one process, and prints
+//! example requests.
 
 mod compiled;
 
@@ -21,18 +22,18 @@ use super::output::{Output, list};
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
-/// The nodes' names, in the order of their ports.
+/// The names of the development nodes, in port order.
 const NAMES: [&str; 3] = ["a", "b", "c"];
-/// The port of the first node.
+/// The default port of the first node.
 const DEFAULT_PORT_BASE: u16 = 8101;
-/// How long the nodes may take to find each other: a few rounds of gossip,
-/// and the compilation of the built-in modules on a slow machine.
+/// Time allowed for the cluster to become ready: a few gossip rounds, plus compiling the built-in
+/// modules on a slow machine.
 const READY_PATIENCE: Duration = Duration::from_secs(300);
-/// How often to check whether they are ready.
+/// Interval between readiness checks during startup.
 const READY_POLL: Duration = Duration::from_millis(5);
 
-/// The tables, as in a config file. `baskets` is the paper's cart: its module is not eager, so that
-/// siblings stay apart until they are read, and people can watch a fold.
+/// The example tables, in config file syntax. `baskets` is the shopping cart of the Dynamo paper.
+/// Its module only merges on read, so users can observe the siblings and the merge.
 const TABLES: &str = r#"
 [tables.carts]
 reconciler = "or-cart"
@@ -62,7 +63,8 @@ reconciler = "lww"
 expire_after = "30m"
 "#;
 
-/// Another one, where a majority of the nodes decides: it has as many copies as there are.
+/// The example strict table. It is listed separately because its replica count follows the cluster,
+/// so it gets no `n`.
 const STRICT_TABLES: &str = r#"
 [tables.accounts]
 consistency = "strict"
@@ -80,23 +82,23 @@ Examples:
   kinfold dev --secure                 with keys and TLS
   kinfold dev --port-base 0 --json     free ports, for scripts";
 
-/// Runs some nodes in one process, to try things out
+/// Run a development cluster in one process
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct DevArgs {
-    /// How many nodes there are, up to three
+    /// Number of nodes, from 1 to 3
     #[arg(long, value_name = "COUNT", default_value_t = NAMES.len() as u16, value_parser = value_parser!(u16).range(1..=3))]
     nodes: u16,
-    /// The first of their ports; 0 takes free ones
+    /// Port of the first node; 0 picks free ports
     #[arg(long, value_name = "PORT", default_value_t = DEFAULT_PORT_BASE)]
     port_base: u16,
-    /// Keep the data here [default: a temporary folder, removed at the end]
+    /// Data directory [default: a temporary directory, deleted on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Ask for keys, and speak TLS: a key and certificates are made on the spot
+    /// Enable authentication and TLS, with a generated access key and certificates
     #[arg(long)]
     secure: bool,
-    /// Take requests from the pages of this site, like http://127.0.0.1:8000
+    /// Allow cross-origin requests from this origin, such as http://127.0.0.1:8000
     #[arg(long, value_name = "URL", value_parser = site)]
     origin: Vec<String>,
     #[command(flatten)]
@@ -111,7 +113,8 @@ fn site(text: &str) -> Result<String, String> {
 pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
     let output = common.output();
     args.log.start("warn")?;
-    // The folder is removed when this goes out of scope, after the nodes have closed.
+    // The temporary directory is deleted when this variable is dropped, after the nodes have
+    // stopped.
     let temporary;
     let data_dir = match &args.data_dir {
         Some(given) => given.as_path(),
@@ -141,17 +144,17 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
         }
         config.access.origins.clone_from(&args.origin);
         if args.data_dir.is_none() {
-            // Data that is deleted with the process need not be on the disk before an answer.
+            // Temporary data does not need an fsync before each acknowledgement.
             config.node.durability = Durability::Os;
             compiled::share(&config.node.data_dir);
         }
         let mut stopped = stopped.clone();
         nodes.spawn(async move {
             let stopped = async move {
-                // No message is ever sent: the channel closes.
+                // Shutdown is signalled by closing the channel; no value is ever sent.
                 while stopped.changed().await.is_ok() {}
             };
-            // The settings of these nodes never change.
+            // Development nodes never reload their config.
             let (_, reloads) = watch::channel(config.clone());
             let result = serve::host(config, listener, stopped, reloads).await;
             result.map_err(|source| CliError::Node { node: name.to_owned(), source })
@@ -163,7 +166,7 @@ pub async fn run(common: &Common, args: DevArgs) -> Result<(), CliError> {
         Some(ended) = nodes.join_next() => flatten(ended),
         outcome = play(&output, &endpoints, data_dir, args.data_dir.is_some(), closed) => outcome,
     };
-    // The process was told to stop, or a node failed: in both cases all nodes end.
+    // Stop all nodes after a shutdown signal or the failure of any node.
     serve::exit_on_second_signal();
     drop(stop);
     let mut ends = Vec::new();
@@ -179,7 +182,8 @@ fn temporary_folder() -> Result<tempfile::TempDir, CliError> {
     folder.map_err(|source| CliError::File { path: std::env::temp_dir(), source })
 }
 
-/// Refuses a folder with the data of more nodes than these: they would wait for the missing one.
+/// Fails if `data_dir` belongs to a cluster with more nodes, because the started nodes would wait
+/// for the missing ones.
 fn check_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
     let mut others = NAMES[nodes..].iter();
     match others.rposition(|name| data_dir.join(name).exists()) {
@@ -192,14 +196,14 @@ fn check_count(data_dir: &Path, nodes: usize) -> Result<(), CliError> {
     }
 }
 
-/// The result of a node's task. A task that panicked counts as failed.
+/// Returns the result of a node's task, converting a panic into an error.
 fn flatten(ended: Result<Result<(), CliError>, tokio::task::JoinError>) -> Result<(), CliError> {
     ended.unwrap_or_else(|panic| {
         Err(CliError::Node { node: "of several".to_owned(), source: panic.into() })
     })
 }
 
-/// Listens at this many ports in a row, or at free ones.
+/// Binds `count` consecutive localhost ports from `port_base`, or free ports if it is 0.
 fn bind_all(port_base: u16, count: u16) -> Result<Vec<Listener>, CliError> {
     if port_base.checked_add(count - 1).is_none() {
         let text = format!("--port-base {port_base} leaves no room for {count} ports");
@@ -226,12 +230,14 @@ fn config(
         seeds: Some(seeds.iter().map(ToString::to_string).collect()),
         ..NodeSettings::default()
     };
-    // With more replicas than nodes, a write would wait for a node that does not exist.
+    // Set N to the node count. With more replicas than nodes, writes would wait for nodes that do
+    // not exist.
     let copies = format!("]\nn = {}\n", seeds.len());
     Ok(Config::parse(&(TABLES.replace("]\n", &copies) + STRICT_TABLES), "dev", settings)?)
 }
 
-/// Waits until the nodes are ready, shows the examples, and waits for the end.
+/// Waits until the nodes are ready, prints the endpoints and examples, and waits for a shutdown
+/// signal.
 async fn play(
     output: &Output,
     endpoints: &[String],
@@ -275,7 +281,8 @@ async fn play(
     } else {
         let mut tour = what_to_try(endpoints, data_dir, is_kept);
         if let Some(Secure { curl, files, .. }) = &secure {
-            // The key and the authority are in a file, since other users can see arguments.
+            // Pass the access key and CA in a curl config file, because other users can see
+            // command-line arguments.
             tour = tour.replace("curl ", &format!("curl -K {} ", curl.display()));
             tour.push_str(&format!(
                 "\n# The same with this program.\nkinfold get profiles alice --endpoint {} --key-file {} \
@@ -290,7 +297,8 @@ async fn play(
     serve::shutdown_signal().await
 }
 
-/// Waits until every node serves and sees the others, and every partition has all its replicas.
+/// Waits until every node is ready, sees all other nodes, and reports no under-replicated
+/// partitions.
 async fn all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError> {
     let mut last = String::new();
     let waiting = async {
@@ -309,7 +317,8 @@ async fn all_ready(endpoints: &[String], access: &Access) -> Result<(), CliError
     })
 }
 
-/// Whether a node is ready, or why not.
+/// Checks that a node is ready and sees a fully replicated cluster of `count` nodes. The error is
+/// the reason why not.
 async fn is_ready(client: &Client, count: usize) -> Result<(), String> {
     let readiness = client.get("/readyz").await.map_err(|error| error.to_string())?;
     if readiness.status != StatusCode::OK {
@@ -330,9 +339,9 @@ async fn is_ready(client: &Client, count: usize) -> Result<(), String> {
     }
 }
 
-/// The examples. Every line works on its own, and can be repeated.
+/// Returns the example commands printed at startup. Each is self-contained and can be repeated.
 fn what_to_try(endpoints: &[String], data_dir: &Path, is_kept: bool) -> String {
-    // With fewer than three nodes, several examples use the same one.
+    // With fewer than three nodes, the examples reuse endpoints.
     let [a, b, c] = [0, 1, 2].map(|turn| &endpoints[turn % endpoints.len()]);
     let nodes = match endpoints.len() {
         1 => "one node is ready",

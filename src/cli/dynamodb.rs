@@ -1,7 +1,8 @@
-//! `kinfold dynamodb`: one node for programs that speak the DynamoDB API, in unit tests and CI.
+//! `kinfold dynamodb`: runs a single node as a local DynamoDB endpoint for unit tests and CI.
 //!
-//! Promises: it compiles no modules, so it starts at once; without `--data-dir` its files are in memory where the
-//! system has a file system for that, and go when it ends, or when the next one starts if it was killed.
+//! Guarantees: startup is fast because no modules are compiled. Without `--data-dir`, data is
+//! stored on tmpfs where available. It is deleted on exit, or by the next run if the process was
+//! killed.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -16,13 +17,13 @@ use super::error::CliError;
 use super::serve::{self, LogArgs};
 use crate::config::{Config, Durability, NodeSettings};
 
-/// Where Linux has a file system in memory, and how many bytes have to be free there: in a container it has 64
-/// MiB unless it is given more.
+/// Linux's tmpfs mount. It is only used if it has `MIN_TMPFS_FREE_BYTES` free, because containers
+/// default to 64 MiB.
 const MEMORY: &str = "/dev/shm";
 const ROOM_BYTES: u64 = 1 << 30;
-/// How the names of its folders begin. The id of the process follows.
+/// Name prefix of temporary data directories. The PID namespace and PID follow it.
 const PREFIX: &str = "kinfold-dynamodb-";
-/// Few partitions: a scan asks each of them, and a stream has a shard for each.
+/// Use few partitions, because a scan queries each one and a stream has one shard per partition.
 const SETTINGS: &str = "[cluster]\npartitions = 4\n";
 
 const EXAMPLES: &str = "\
@@ -34,24 +35,24 @@ Examples:
   kinfold dynamodb --data-dir ./tables
   kinfold dynamodb --port 0 --json       a free port, for tests";
 
-/// Runs one node for programs that are written for Amazon DynamoDB
+/// Run a single node for applications that use the Amazon DynamoDB API
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct DynamoDbArgs {
-    /// The port to listen at; 0 takes a free one
+    /// Port to listen on; 0 picks a free port
     #[arg(long, value_name = "PORT", default_value_t = 8000)]
     port: u16,
-    /// The address to listen at; in a container 0.0.0.0
+    /// Address to listen on; use 0.0.0.0 in a container
     #[arg(long, value_name = "ADDRESS", default_value_t = Ipv4Addr::LOCALHOST.into())]
     host: IpAddr,
-    /// Keep the tables here [default: in memory, until it ends]
+    /// Data directory [default: in memory, deleted on exit]
     #[arg(long, value_name = "DIR")]
     data_dir: Option<PathBuf>,
     #[command(flatten)]
     log: LogArgs,
 }
 
-/// A folder that goes with this process.
+/// Creates a temporary data directory, preferably on tmpfs.
 fn passing_folder() -> Result<tempfile::TempDir, CliError> {
     let free = rustix::fs::statvfs(MEMORY).map_or(0, |it| it.f_bavail.saturating_mul(it.f_frsize));
     let parent = if free >= ROOM_BYTES { MEMORY.into() } else { std::env::temp_dir() };
@@ -61,12 +62,13 @@ fn passing_folder() -> Result<tempfile::TempDir, CliError> {
     folder.map_err(|source| CliError::File { path: parent, source })
 }
 
-/// What tells this process's namespace of ids from those of other containers, which may share the folder.
+/// Returns the inode of this process's PID namespace. It distinguishes containers that share the
+/// temporary directory.
 fn processes() -> u64 {
     rustix::fs::stat("/proc/self/ns/pid").map_or(0, |found| found.st_ino)
 }
 
-/// Removes the folders of processes that were killed.
+/// Removes the temporary directories that killed processes left behind.
 fn remove_orphans(parent: &Path) {
     let ours = format!("{PREFIX}{}-", processes());
     for entry in std::fs::read_dir(parent).into_iter().flatten().flatten() {
@@ -76,7 +78,7 @@ fn remove_orphans(parent: &Path) {
             .and_then(|name| name.strip_prefix(&ours)?.split('-').next()?.parse().ok());
         let is_gone = |id: Pid| test_kill_process(id) == Err(rustix::io::Errno::SRCH);
         if id.and_then(Pid::from_raw).is_some_and(is_gone) {
-            // It may be another user's.
+            // Ignore errors, because the directory may belong to another user.
             let _left = std::fs::remove_dir_all(entry.path());
         }
     }
@@ -95,14 +97,14 @@ pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
         listen: Some(listener.address().to_string()),
         advertise: Some(near.to_string()),
         data_dir: args.data_dir.clone().or(passing.as_ref().map(|it| it.path().to_owned())),
-        // What goes with the process need not be on a disk before an answer.
+        // Temporary data does not need an fsync before each acknowledgement.
         durability: passing.as_ref().map(|_| Durability::Os),
         ..NodeSettings::default()
     };
     let mut config = Config::parse(SETTINGS, "dynamodb", settings)?;
     config.node.has_built_ins = false;
     let (output, endpoint) = (common.output(), format!("http://{near}"));
-    // Requests that come before the node is ready wait for it.
+    // The endpoint can be announced already, because early requests wait until the node is ready.
     match (output.json, &args.data_dir) {
         (true, _) => output.json(&json!({ "endpoint": endpoint }))?,
         (false, kept) => output.line(&format!(
@@ -118,7 +120,7 @@ pub async fn run(common: &Common, args: DynamoDbArgs) -> Result<(), CliError> {
             serve::exit_on_second_signal();
         }
     };
-    // The settings of this node never change.
+    // This node never reloads its config.
     let (_, reloads) = watch::channel(config.clone());
     let ended = serve::host(config, listener, stopped, reloads).await;
     ended.map_err(|source| CliError::Node { node: "dynamodb".to_owned(), source })

@@ -1,4 +1,4 @@
-//! How a command fails: with one line for people, and an exit code for scripts.
+//! CLI errors. Each has a one-line message and an exit code.
 
 use std::io;
 use std::path::PathBuf;
@@ -16,29 +16,29 @@ use crate::logging::LoggingError;
 use crate::node::AdminError;
 use crate::secret::SecretError;
 
-/// The exit code of a command that may succeed later.
+/// Exit code for a temporary failure: a retry may succeed.
 pub const UNAVAILABLE: u8 = 5;
-/// The exit code of a dry run that found differences.
+/// Exit code of a dry run that found differences or failures.
 pub const EXIT_DIFFERS: u8 = 7;
-/// The exit code of a command whose path the endpoint does not have.
+/// Exit code when the endpoint does not have the requested API route.
 pub const EXIT_NO_SUCH_PATH: u8 = 8;
 
-/// Why a command failed.
+/// An error that makes a command fail.
 #[derive(Debug, thiserror::Error)]
 pub enum CliError {
-    /// The command got no answer.
+    /// The request got no response.
     #[error("{}{}", .0, where_to_say_it(.0))]
     Client(#[from] ClientError),
-    /// The node refused the request.
+    /// The node returned an error response.
     #[error("{detail} ({code}){hint}")]
     Refused {
         status: StatusCode,
         code: String,
         detail: String,
-        /// Advice, which is empty or begins with a semicolon.
+        /// A suggested remedy, either empty or starting with a semicolon.
         hint: String,
     },
-    /// The item has siblings that no module folded.
+    /// The item has conflicting siblings that no module merged.
     #[error(
         "{item} has {siblings} siblings that nobody folded{reason}; see them with --siblings and settle it: kinfold put {item_words} VALUE --context {context}"
     )]
@@ -46,55 +46,56 @@ pub enum CliError {
         item: String,
         item_words: String,
         siblings: String,
-        /// Why the module did not fold them, in parentheses, or empty.
+        /// The module's merge error in parentheses, or an empty string.
         reason: String,
         context: String,
     },
-    /// A module breaks a law. The counterexample has been shown.
+    /// A module violates a merge law. The counterexample has already been printed.
     #[error("{module} is not lawful: {law} does not hold; {advice}")]
     Unlawful { module: String, law: String, advice: &'static str },
-    /// The law check had no cases for a module. The reason has been shown.
+    /// The law check could not run any cases for a module. The reason has already been printed.
     #[error(
         "nothing is known of {module}: give it samples of its own, or check it with --samples DIR"
     )]
     Unchecked { module: String },
-    /// Clients would get something else with this module. The differences have been shown.
+    /// A dry run found that the new module changes read results. The differences have already been
+    /// printed.
     #[error("not the same everywhere: of {tried} items tried in {table}, {what}")]
     Differs { table: String, what: String, tried: u64 },
-    /// A module cannot fold or read stored items. They have been listed.
+    /// A module cannot merge or read some stored items. These have already been listed.
     #[error(
         "{name} does not take {failed} of the {tried} items that it would have to fold or read; push \
          a version that does, or go back: kinfold reconciler rollback {name}"
     )]
     Fails { name: String, failed: u64, tried: u64 },
-    /// A module returned nothing for stored versions. The versions have been shown.
+    /// A module failed to merge an item's siblings. The siblings have already been printed.
     #[error("{module} does not fold these versions: {reason}")]
     NotFolded { module: String, reason: String },
-    /// The answer ended before its last line.
+    /// A streamed response ended before its final line.
     #[error(
         "the answer broke off before its end; is the node stopping? try again, or ask another one"
     )]
     CutShort,
-    /// Some requests of a batch failed. Their answers have been shown.
+    /// Some requests of a batch failed. Their responses have already been printed.
     #[error(
         "{failed} of {requests} requests failed; each answer says why, and \"stored\" whether a \
          write can be sent again (--json shows it)"
     )]
     Incomplete { failed: usize, requests: usize },
-    /// A simulated cluster broke a promise.
+    /// A simulation violated an invariant.
     #[error("{failed} of {seeds} seeds failed; play the first one again: {first}")]
     Invariant { failed: usize, seeds: u64, first: String },
-    /// Some of the simulator's checks were evaluated in none of many seeds.
+    /// Some of the simulator's checks were not exercised by any seed of a large run.
     #[error(
         "these checks ran in none of {seeds} seeds, so the result does not cover them: {checks}"
     )]
     ChecksNeverRan { checks: String, seeds: u64 },
     #[error(transparent)]
     Backup(#[from] BackupError),
-    /// A backup's file is damaged. The damage has been shown.
+    /// A backup file is corrupt. The details have already been printed.
     #[error("{file}: {count} damaged; make a new backup while the cluster is well")]
     DamagedFile { file: String, count: u64 },
-    /// Something could not be restored. The reasons have been shown.
+    /// Part of a backup could not be restored. The reasons have already been printed.
     #[error(
         "{missing} of the backup could not be restored, for the reasons that the answer gives; all \
          else is there"
@@ -119,14 +120,14 @@ pub enum CliError {
     Trial(#[from] TrialError),
     #[error(transparent)]
     Config(#[from] ConfigError),
-    /// A file that the config names cannot be used.
+    /// A file that the config refers to is unusable.
     #[error("{file}: {}", causes(.source))]
     BadConfig { file: String, source: anyhow::Error },
     #[error(transparent)]
     Secret(#[from] SecretError),
     #[error(transparent)]
     Logging(#[from] LoggingError),
-    /// The arguments are wrong.
+    /// The command-line arguments are invalid.
     #[error("{0}; see --help")]
     Usage(String),
     #[error("{}: {source}", path.display())]
@@ -141,7 +142,7 @@ pub enum CliError {
     Runtime { source: io::Error },
     #[error("cannot listen for signals: {source}")]
     Signals { source: io::Error },
-    /// A node could not start, or failed later.
+    /// A node failed to start, or failed while running.
     #[error("node {node}: {}", causes(.source))]
     Node { node: String, source: anyhow::Error },
     #[error(
@@ -150,7 +151,7 @@ pub enum CliError {
     NotReady { seconds: u64, detail: String },
 }
 
-/// An error with its causes, without repeating texts that it already contains.
+/// Formats an error and its causes, skipping any cause whose text is already included.
 fn causes(error: &anyhow::Error) -> String {
     let mut text = String::new();
     for cause in error.chain() {
@@ -165,13 +166,14 @@ fn causes(error: &anyhow::Error) -> String {
 }
 
 impl CliError {
-    /// The exit code of the process: 1 failed, 2 wrong usage or config, 3 not found, 4 conflict, 5
-    /// not available at the moment, 6 nothing could be checked, 7 not the same, 8 no such path.
+    /// Returns the process exit code: 1 failure, 2 invalid usage or config, 3 not found, 4
+    /// conflict, 5 temporarily unavailable, 6 nothing checked, 7 dry run differences, 8 unknown
+    /// route.
     pub fn exit_code(&self) -> u8 {
         match self {
             CliError::Client(error) if error.is_unavailable() => UNAVAILABLE,
             CliError::Backup(error) if error.is_unavailable() => UNAVAILABLE,
-            // The fault is in the config file, so another start would not help.
+            // The config file is invalid, so restarting would not help.
             CliError::Node { source, .. }
                 if matches!(source.downcast_ref(), Some(AdminError::InvalidTable(_))) =>
             {
@@ -193,8 +195,8 @@ impl CliError {
             | CliError::New(NewError::Name { .. })
             | CliError::Usage(_) => 2,
             CliError::Refused { status, code, .. } => match *status {
-                // Scripts take 3 for "there is no such item". A 404 without one of kinfold's codes
-                // comes from a server that has no items.
+                // Scripts treat exit code 3 as "item not found". A 404 without a kinfold error code
+                // comes from some other server, so it gets its own exit code.
                 StatusCode::NOT_FOUND if is_path_unknown(code) => EXIT_NO_SUCH_PATH,
                 StatusCode::NOT_FOUND => 3,
                 StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED => 4,
@@ -220,12 +222,12 @@ impl CliError {
         }
     }
 
-    /// Whether the reader of the output has closed it, as `| head` does.
+    /// Returns whether stdout was closed by its reader, as with `| head`.
     pub fn is_closed_output(&self) -> bool {
         matches!(self, CliError::Output { source } if source.kind() == io::ErrorKind::BrokenPipe)
     }
 
-    /// The error in one line: texts from other sources may have more.
+    /// Formats the error as a single line. Messages from other libraries may span several.
     pub fn line(&self) -> String {
         let text = self.to_string();
         text.split(['\n', '\r'])
@@ -235,7 +237,7 @@ impl CliError {
             .join(" ")
     }
 
-    /// The error in an answer that had already begun.
+    /// Builds an error from a JSON problem document, such as one embedded in a streamed response.
     pub fn refused_late(problem: &serde_json::Value) -> CliError {
         let text = |key: &str| problem[key].as_str().unwrap_or_default().to_owned();
         let status = problem["status"]
@@ -250,7 +252,7 @@ impl CliError {
         }
     }
 
-    /// Adds to an error how many requests of earlier batches were carried out.
+    /// Adds to a batch rejection how many requests were already sent in earlier batches.
     pub fn in_batch(self, done: usize) -> CliError {
         match self {
             CliError::Refused { status, code, detail, hint } if done > 0 => CliError::Refused {
@@ -266,7 +268,7 @@ impl CliError {
         }
     }
 
-    /// The error for an answer that is no success.
+    /// Builds an error from an unsuccessful HTTP response.
     pub fn refused(reply: &Reply) -> CliError {
         let problem = reply.problem();
         let code = if problem.code.is_empty() {
@@ -285,7 +287,7 @@ impl CliError {
             status: reply.status,
             hint: hint(&code, reply.header("retry-after")),
             detail: match &*code {
-                // The command line has a flag for this.
+                // Refer to the CLI flag instead of the query parameter.
                 "needs_confirm" => detail.replace("?confirm=", "--confirm "),
                 _ => detail,
             },
@@ -294,7 +296,7 @@ impl CliError {
     }
 }
 
-/// How this program is told another endpoint.
+/// Returns a message suffix that mentions `--endpoint` if the node was unreachable.
 fn where_to_say_it(error: &ClientError) -> &'static str {
     match error {
         ClientError::Unreachable { .. } => " with --endpoint",
@@ -302,12 +304,12 @@ fn where_to_say_it(error: &ClientError) -> &'static str {
     }
 }
 
-/// Whether a 404 means that the path is unknown, and not the named item.
+/// Returns whether a 404's error code means an unknown route rather than a missing resource.
 fn is_path_unknown(code: &str) -> bool {
     matches!(code, "no_such_path" | "HTTP 404")
 }
 
-/// Advice for a refusal, by its code.
+/// Returns the suggested remedy for an error code, or an empty string if there is none.
 fn hint(code: &str, retry_after: Option<&str>) -> String {
     let advice = match code {
         _ if is_path_unknown(code) => {
@@ -348,7 +350,7 @@ fn hint(code: &str, retry_after: Option<&str>) -> String {
     format!("; {advice}")
 }
 
-/// The answer, if it is a success.
+/// Returns the response if its status is 2xx, and an error otherwise.
 pub fn expect_success(reply: Reply) -> Result<Reply, CliError> {
     if reply.status.is_success() { Ok(reply) } else { Err(CliError::refused(&reply)) }
 }

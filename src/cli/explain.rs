@@ -1,16 +1,16 @@
-//! Shows the explanation of `kinfold get --explain`: a sentence, then what each node held, then how
-//! that was folded.
+//! Prints the output of `kinfold get --explain`: a summary, each replica's state, and the merge
+//! result.
 
 use serde_json::Value;
 
 use super::error::CliError;
 use super::output::{Output, cell, decode, list, preview};
 
-/// How much of a dot is shown, in characters of its node and of its epoch: enough to distinguish
-/// the versions of one item.
+/// Number of characters shown of a dot's node id and epoch. Enough to distinguish the siblings of
+/// one item.
 const SHORT_PART_CHARS: usize = 4;
 
-/// A shortened dot: node, epoch, counter. The JSON has the whole dot.
+/// Abbreviates a dot (`node.epoch:counter`) for display. JSON output keeps the full dot.
 fn short_dot(dot: &Value) -> String {
     let text = cell(dot);
     let Some((actor, counter)) = text.rsplit_once(':') else {
@@ -61,7 +61,7 @@ fn replica_row(replica: &Value) -> Vec<String> {
     ]
 }
 
-/// Shows the explanation to a person.
+/// Prints a read explanation in human-readable form.
 pub fn show(output: &Output, explanation: &Value) -> Result<(), CliError> {
     output.line(&cell(&explanation["story"]))?;
     let plain = match explanation["code"].as_str() {

@@ -27,22 +27,22 @@ Examples:
   kinfold get carts alice --explain --r all
   kinfold get profiles alice --context-file ctx && kinfold put profiles alice '{}' --context-file ctx";
 
-/// Reads an item
+/// Read an item
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct GetArgs {
     table: String,
-    /// The partition key: any bytes
+    /// Partition key (arbitrary bytes)
     key: OsString,
-    /// The sort key, in tables that have them
+    /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
-    /// Show every sibling as it is stored, whatever the reconciler
+    /// Show the stored siblings without merging them
     #[arg(long)]
     siblings: bool,
-    /// Tell how the answer comes about, instead of giving it
+    /// Explain which replicas and siblings produce the result
     #[arg(long, conflicts_with_all = ["siblings", "context_file"])]
     explain: bool,
-    /// Leave the context in this file, for `put --context-file`
+    /// Save the causal context to this file, for `put --context-file`
     #[arg(long, value_name = "FILE")]
     context_file: Option<PathBuf>,
     #[command(flatten)]
@@ -73,7 +73,7 @@ pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
         item::write_context(path, &reply)?;
     }
     if reply.status == StatusCode::MULTIPLE_CHOICES {
-        // On a terminal the siblings are the answer; in a file they could be taken for the value.
+        // Do not print siblings to a redirected stdout, where they could be mistaken for the value.
         if output.json || output.terminal {
             print_siblings(&output, &reply)?;
         }
@@ -83,7 +83,7 @@ pub async fn run(common: &Common, args: GetArgs) -> Result<(), CliError> {
     if args.siblings { print_siblings(&output, &reply) } else { item::print_value(&output, &reply) }
 }
 
-/// The error for unresolved siblings, with the way to settle them.
+/// Builds the error for unmerged siblings, including the command that resolves them.
 pub fn unresolved(name: &ItemName, reply: &Reply) -> CliError {
     CliError::Unresolved {
         item: name.shown(),

@@ -1,14 +1,15 @@
-//! Has commands take small pages of memory.
+//! Disables transparent huge pages for short-lived commands.
 //!
-//! The allocator asks for huge pages, which make a node faster (`main.rs`). A command ends soon, and
-//! each of its threads would take megabytes to hold some kilobytes: a restore takes a third of the
-//! memory without them.
+//! The allocator requests huge pages because they make a node faster. In a client command, each
+//! thread would use megabytes to hold a few kilobytes: a restore needs only a third of the memory
+//! without them.
 
-/// Refuses huge pages to this process and to the threads and programs that it starts later.
+/// Disables transparent huge pages for this process and its future threads and child processes.
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub fn refuse() {
-    // SAFETY: this request takes integers alone, and the unused ones must be zero.
+    // SAFETY: `PR_SET_THP_DISABLE` takes only integers, and the unused arguments are zero as
+    // required.
     let outcome = unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, 1, 0, 0, 0) };
     if outcome != 0 {
         let error = std::io::Error::last_os_error();
@@ -16,7 +17,7 @@ pub fn refuse() {
     }
 }
 
-/// Other systems have no such means.
+/// Does nothing: transparent huge pages only exist on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn refuse() {}
 
@@ -27,7 +28,7 @@ mod tests {
         super::refuse();
         let status = std::fs::read_to_string("/proc/self/status").expect("this process's status");
         let enabled = status.lines().find(|line| line.starts_with("THP_enabled"));
-        // Older kernels do not tell.
+        // Older kernels do not report `THP_enabled`.
         assert!(enabled.is_none_or(|line| line.ends_with('0')), "{enabled:?}");
     }
 }

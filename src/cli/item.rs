@@ -1,4 +1,5 @@
-//! What the item commands share: names, quorums, contexts, values.
+//! Arguments and helpers shared by the item commands: item names, quorums, causal contexts and
+//! values.
 
 use std::ffi::{OsStr, OsString};
 use std::io::{ErrorKind, Read};
@@ -16,11 +17,11 @@ use super::error::{CliError, expect_success};
 use super::output::{Output, encode};
 use crate::text;
 
-/// The largest value that is read from a file or standard input, in bytes: more than any table
-/// accepts, but not enough to fill the machine's memory.
+/// Maximum size of a value read from a file or stdin, in bytes. Larger than any table accepts, but
+/// small enough not to exhaust memory.
 const MAX_INPUT_BYTES: u64 = 256 << 20;
 
-/// An item's name. Keys are any bytes that the shell can pass.
+/// The table and keys of an item. Keys can be any bytes that the shell can pass.
 pub struct ItemName {
     pub table: String,
     pub partition_key: OsString,
@@ -36,12 +37,12 @@ impl ItemName {
         )
     }
 
-    /// The name in messages: `carts/alice`.
+    /// Formats the item name for messages, as in `carts/alice`.
     pub fn shown(&self) -> String {
         self.joined("/")
     }
 
-    /// The name in commands: `carts alice`.
+    /// Formats the item name as command arguments, as in `carts alice`.
     pub fn words(&self) -> String {
         self.joined(" ")
     }
@@ -56,26 +57,26 @@ impl ItemName {
     }
 }
 
-/// Which replicas count.
+/// Whether fallback nodes count towards a quorum.
 #[derive(Clone, Copy, Debug, ValueEnum)]
 pub enum Quorum {
     Sloppy,
     Strict,
 }
 
-/// How many replicas must answer, and how soon.
+/// Quorum and timeout options for reads and writes.
 #[derive(Args, Debug)]
 pub struct QuorumArgs {
-    /// Replicas that must answer a read: a number, quorum or all
+    /// Read quorum: a number of replicas, quorum or all
     #[arg(long, value_name = "R")]
     r: Option<String>,
-    /// Replicas that must store a write: a number, quorum or all
+    /// Write quorum: a number of replicas, quorum or all
     #[arg(long, value_name = "W")]
     w: Option<String>,
-    /// Whether fallbacks count too (sloppy) or only primaries (strict)
+    /// Count fallback nodes towards the quorum (sloppy), or only primaries (strict)
     #[arg(long, value_enum)]
     quorum: Option<Quorum>,
-    /// How long the node may take, in milliseconds
+    /// Server-side timeout, in milliseconds
     #[arg(long, value_name = "MS")]
     pub timeout_ms: Option<u64>,
 }
@@ -89,16 +90,16 @@ impl QuorumArgs {
     }
 }
 
-/// The same of what only reads.
+/// Quorum and timeout options for read-only commands.
 #[derive(Args, Debug)]
 pub struct ReadArgs {
-    /// Replicas that must answer: a number, quorum or all
+    /// Read quorum: a number of replicas, quorum or all
     #[arg(long, value_name = "R")]
     r: Option<String>,
-    /// Whether fallbacks count too (sloppy) or only primaries (strict)
+    /// Count fallback nodes towards the quorum (sloppy), or only primaries (strict)
     #[arg(long, value_enum)]
     quorum: Option<Quorum>,
-    /// How long the node may take, in milliseconds
+    /// Server-side timeout, in milliseconds
     #[arg(long, value_name = "MS")]
     pub timeout_ms: Option<u64>,
 }
@@ -131,15 +132,15 @@ fn ask_for(
     request
 }
 
-/// What the writer has seen.
+/// Options that supply the causal context of a write.
 #[derive(Args, Debug)]
 pub struct ContextArgs {
-    /// The context that a read gave: this write supersedes what that read saw.
-    /// Without one the write is blind and supersedes nothing
+    /// Causal context from an earlier read. The write replaces the siblings that the read returned;
+    /// without a context it replaces none
     #[arg(long, value_name = "TOKEN", conflicts_with = "context_file")]
     context: Option<String>,
-    /// A file with the context, as `get --context-file` leaves it; the new
-    /// context replaces it. The first `put` of an item makes the file
+    /// Read the causal context from this file (see `get --context-file`) and save the new one to
+    /// it. The first `put` of an item creates the file
     #[arg(long, value_name = "FILE")]
     context_file: Option<PathBuf>,
 }
@@ -157,8 +158,8 @@ impl ContextArgs {
         }
     }
 
-    /// Adds the context for a write that may be the item's first: then the file does not exist yet,
-    /// and this write makes it.
+    /// Adds the causal context to a request, tolerating a missing context file because this may be
+    /// the item's first write.
     pub fn apply_if_any(&self, request: Request) -> Result<Request, CliError> {
         match self.apply(request.clone()) {
             Err(CliError::File { source, .. }) if source.kind() == ErrorKind::NotFound => {
@@ -173,18 +174,18 @@ impl ContextArgs {
     }
 }
 
-/// Which version of a strict table's item the writer wants to replace or delete.
+/// Options for a conditional write to a strict table.
 #[derive(Args, Debug)]
 pub struct MatchArgs {
-    /// Only if the item still has this ETag, as `get --json` shows it; * is any item. In strict
-    /// tables
+    /// Write only if the item has this ETag, as shown by `get --json`; * matches any existing item.
+    /// Strict tables only
     #[arg(long, value_name = "TAG")]
     if_match: Option<String>,
 }
 
 impl MatchArgs {
-    /// Sends a write with its condition. With one, the write is repeated until it is known whether
-    /// it is done: otherwise a second run would find what the first one had written.
+    /// Sends a write with its precondition, if any. A conditional write is retried until its
+    /// outcome is known, because rerunning the command would fail on the first attempt's own write.
     pub async fn send(
         &self,
         client: &Client,
@@ -200,14 +201,14 @@ impl MatchArgs {
     }
 }
 
-/// Reads the token from a file in any encoding that editors use.
+/// Reads a context token from a UTF-8 or UTF-16 file.
 fn read_context(path: &Path) -> std::io::Result<String> {
     let bytes = std::fs::read(path)?;
     let text = text::as_utf8(&bytes).map_err(std::io::Error::other)?;
     Ok(String::from_utf8_lossy(&text).trim().to_owned())
 }
 
-/// Writes an answer's context to a file.
+/// Saves a response's causal context to a file, if it has one.
 pub fn write_context(path: &Path, reply: &Reply) -> Result<(), CliError> {
     let Some(context) = reply.context() else {
         return Ok(());
@@ -216,7 +217,7 @@ pub fn write_context(path: &Path, reply: &Reply) -> Result<(), CliError> {
         .map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
-/// Reads a file, or standard input when there is none, up to the limit.
+/// Reads a file, or stdin if `path` is `None`. Fails above `MAX_INPUT_BYTES`.
 pub fn read_input(path: Option<&Path>) -> Result<Vec<u8>, CliError> {
     let read = |source: &mut dyn Read| {
         let mut bytes = Vec::new();
@@ -235,7 +236,7 @@ pub fn read_input(path: Option<&Path>) -> Result<Vec<u8>, CliError> {
     }
 }
 
-/// Guesses the type of a value when none is given.
+/// Guesses the content type of a value: JSON, UTF-8 text or binary.
 pub fn guess_content_type(value: &[u8]) -> &'static str {
     let first = value.trim_ascii_start().first();
     let structured = matches!(first, Some(b'{' | b'['));
@@ -248,8 +249,8 @@ pub fn guess_content_type(value: &[u8]) -> &'static str {
     }
 }
 
-/// A value with its guessed type. JSON that an editor saved with a byte-order mark, or as UTF-16,
-/// is converted to plain UTF-8.
+/// Returns a value with its guessed content type. JSON in UTF-16 or with a byte order mark is
+/// converted to plain UTF-8.
 pub fn with_content_type(value: Vec<u8>) -> (Vec<u8>, &'static str) {
     if text::is_marked(&value)
         && let Ok(plain) = text::as_utf8(&value)
@@ -261,16 +262,16 @@ pub fn with_content_type(value: Vec<u8>) -> (Vec<u8>, &'static str) {
     (value, content_type)
 }
 
-/// An answer with a value, as `--json` prints it.
+/// The `--json` output for a response that contains a value.
 #[derive(Serialize)]
 struct InJson<'a> {
     value: String,
-    /// The value itself if it is JSON, so that scripts need not decode it.
+    /// The value as embedded JSON if it is JSON, so that scripts need not decode base64.
     json: Option<&'a RawValue>,
     content_type: &'a str,
     context: Option<&'a str>,
     etag: Option<&'a str>,
-    /// Only in strict tables.
+    /// The item version. Only present for strict tables.
     version: Option<u64>,
     siblings: Option<u64>,
     reconciler: Option<&'a str>,
@@ -280,7 +281,8 @@ struct InJson<'a> {
 fn value_in_json(reply: &Reply) -> String {
     let content_type = reply.header("content-type").unwrap_or_default();
     let is_json = content_type.starts_with("application/json");
-    // Line ends in JSON stand only between tokens, and this output must be a single line.
+    // The output must be one line. Replacing line breaks is safe, because JSON only allows them
+    // between tokens.
     let text = is_json.then(|| std::str::from_utf8(&reply.body).ok());
     let text = text.flatten().map(|text| text.replace(['\r', '\n'], " "));
     let shown = InJson {
@@ -297,12 +299,13 @@ fn value_in_json(reply: &Reply) -> String {
     serde_json::to_string(&shown).expect("it is text")
 }
 
-/// The item's version, in answers of strict tables.
+/// Returns the item version from a response, or `None` for an eventual table.
 fn version(reply: &Reply) -> Option<u64> {
     reply.header(VERSION.as_str())?.parse().ok()
 }
 
-/// Prints the result of a write. `done` says it to people: `stored carts/alice`.
+/// Prints the result of a write. `message` is the human-readable form, such as `stored
+/// carts/alice`.
 pub fn print_written(output: &Output, reply: &Reply, done: &str) -> Result<(), CliError> {
     #[derive(Serialize)]
     struct Written<'a> {
@@ -323,7 +326,7 @@ pub fn print_written(output: &Output, reply: &Reply, done: &str) -> Result<(), C
     }
 }
 
-/// Adds the item's end to a write.
+/// Adds the `expires` (TTL) parameter to a write request, if given.
 pub fn expiring(request: Request, end: Option<&str>) -> Request {
     match end {
         Some(end) => request.query("expires", end),
@@ -331,7 +334,7 @@ pub fn expiring(request: Request, end: Option<&str>) -> Request {
     }
 }
 
-/// Prints an answer with a value.
+/// Prints a response's value, as raw bytes or as JSON with metadata.
 pub fn print_value(output: &Output, reply: &Reply) -> Result<(), CliError> {
     if output.json { output.line(&value_in_json(reply)) } else { output.bytes(&reply.body) }
 }

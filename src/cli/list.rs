@@ -1,4 +1,4 @@
-//! `kinfold list`: many items, page by page.
+//! `kinfold list`: paginated table scans and range queries.
 
 use std::ffi::OsString;
 use std::time::Duration;
@@ -28,57 +28,56 @@ Examples:
   kinfold list orders alice --prefix 2026-12 --reverse --limit 10
   kinfold list profiles --all --json > profiles.ndjson";
 
-/// How long a stream may send nothing: a page takes a second or so, and may wait for room at a busy
-/// node.
+/// How long a stream may be silent. A page takes about a second, and longer under backpressure.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How many rows one printed table has when all items are listed: as many as a node's page.
+/// Rows per printed table with `--all`. Equal to a node's page size.
 const ROWS: usize = 1_000;
 
-/// A node's answer, with the items in their original text.
+/// One page of a scan response, with the items as raw JSON.
 #[derive(Deserialize)]
 struct Page {
     items: Vec<Box<RawValue>>,
     cursor: Option<String>,
 }
 
-/// Lists items
+/// List the items of a table or partition key
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ListArgs {
     table: String,
-    /// The partition key, in tables with sort keys
+    /// Partition key to query, in a table with sort keys
     key: Option<OsString>,
-    /// Only sort keys that begin with this
+    /// Only list sort keys with this prefix
     #[arg(long, requires = "key")]
     prefix: Option<OsString>,
-    /// Only sort keys from this one on, included
+    /// Start at this sort key (inclusive)
     #[arg(long, requires = "key", value_name = "SORT_KEY")]
     start: Option<OsString>,
-    /// Only sort keys before this one
+    /// Stop before this sort key (exclusive)
     #[arg(long, requires = "key", value_name = "SORT_KEY")]
     end: Option<OsString>,
-    /// From the other end
+    /// List in descending order
     #[arg(long, requires = "key")]
     reverse: bool,
-    /// One part of the table of several, for parallel readers, such as 2/8
+    /// Scan one segment of the table, such as 2/8, for parallel scans
     #[arg(long, conflicts_with = "key", value_name = "I/N")]
     segment: Option<String>,
-    /// How many items at most; a page without --all holds up to 1000 [default: 100, or all]
+    /// Maximum number of items; at most 1000 without --all [default: 100, or all]
     #[arg(long, value_name = "N")]
     limit: Option<u64>,
-    /// Go on where an earlier page ended
+    /// Resume from the cursor of an earlier page
     #[arg(long)]
     cursor: Option<String>,
-    /// Go on until the end
+    /// Fetch all pages
     #[arg(long)]
     all: bool,
-    /// Leave values out
+    /// Omit values
     #[arg(long, conflicts_with = "siblings")]
     keys_only: bool,
-    /// Show every sibling as it is stored, whatever the reconciler
+    /// Show the stored siblings without merging them
     #[arg(long)]
     siblings: bool,
-    /// Let clients go first, for exports
+    /// Run at background priority, for exports
     #[arg(long)]
     background: bool,
     #[command(flatten)]
@@ -109,8 +108,8 @@ impl ListArgs {
             request = request.query(name, "true");
         }
         if self.key.is_some() && !self.reverse {
-            // This parameter makes the request a list: without one, a table without sort keys would
-            // answer with the single item.
+            // Force a range query. Without any list parameter, a table without sort keys would
+            // treat the path as a point read.
             request = request.query("reverse", "false");
         }
         let limit = limit.map(|limit| limit.to_string());
@@ -134,7 +133,7 @@ pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
     let request = args.request(args.cursor.as_deref(), args.limit);
     let reply = expect_success(client.send(request).await?)?;
     if output.json {
-        // The answer is printed unchanged: parsing it would cut the digits of long numbers.
+        // Print the raw JSON, because parsing would lose the precision of large numbers.
         return output.bytes(&reply.body);
     }
     let page: Page = reply.json()?;
@@ -148,7 +147,7 @@ pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
     match page.cursor {
         Some(cursor) => {
             let more = format!("more may follow: --all, or --cursor {cursor}");
-            // If the list goes into a file, a warning says that it is incomplete.
+            // If stdout is redirected, warn on stderr that the list is incomplete.
             match output.terminal {
                 true => output.note(&more),
                 false => {
@@ -161,7 +160,7 @@ pub async fn run(common: &Common, args: ListArgs) -> Result<(), CliError> {
     }
 }
 
-/// Prints all items as they come. If the node ends the stream early, this asks again.
+/// Streams and prints all items. If the stream ends early, resumes from the last cursor.
 async fn all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), CliError> {
     let mut cursor = args.cursor.clone();
     let mut left = args.limit;
@@ -171,7 +170,7 @@ async fn all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), Cl
             args.request(cursor.as_deref(), left).header(ACCEPT, "application/x-ndjson")?;
         let mut printer = Printer::new(output, left);
         let reply = client.lines(request, PATIENCE, |line| printer.take(line)).await;
-        // The complete lines are good, however the stream ended.
+        // Completed pages are valid even if the stream then failed.
         printer.flush();
         let Printer { left: still, failed, ended, cursor: reached, .. } = printer;
         if let Some(error) = failed {
@@ -196,17 +195,17 @@ async fn all(output: &Output, client: &Client, args: &ListArgs) -> Result<(), Cl
     }
 }
 
-/// Prints the lines of a stream.
+/// Prints the items of an NDJSON scan stream and tracks its cursor.
 struct Printer<'a> {
     output: &'a Output,
     rows: Vec<Value>,
     left: Option<u64>,
-    /// The cursor after everything that was printed.
+    /// The cursor after the last printed item.
     cursor: Option<String>,
     ended: bool,
     failed: Option<CliError>,
-    /// Items of a page whose cursor has not come yet: they are printed together with it, or come
-    /// again.
+    /// Items whose page cursor has not arrived yet. They are held back so that a retry does not
+    /// print duplicates.
     page: Vec<Vec<u8>>,
 }
 
@@ -224,7 +223,7 @@ impl<'a> Printer<'a> {
     }
 
     fn take(&mut self, line: &[u8]) {
-        // Only the last line of a page begins like this: an item begins with its key.
+        // Only the last line of a page starts with `cursor`; item lines start with their key.
         if !line.starts_with(b"{\"cursor\"") {
             return self.page.push(line.to_owned());
         }

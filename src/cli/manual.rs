@@ -1,4 +1,4 @@
-//! The files that packages install beside the program: shell completions and man pages.
+//! Generates shell completions and man pages for packaging.
 
 use std::path::PathBuf;
 
@@ -8,16 +8,16 @@ use clap_complete::Shell;
 use super::Cli;
 use super::error::CliError;
 
-/// Prints what a shell needs to complete commands and flags
+/// Print shell completions
 #[derive(Args, Debug)]
 pub struct CompletionsArgs {
     shell: Shell,
 }
 
-/// Writes a man page for each command
+/// Generate a man page for each command
 #[derive(Args, Debug)]
 pub struct ManArgs {
-    /// The folder that they go to; it is made when it is missing
+    /// Output directory; created if it does not exist
     folder: PathBuf,
 }
 

@@ -1,8 +1,8 @@
-//! The command line: parses the arguments, runs one command, and returns an exit code.
+//! The command-line interface: parses arguments, runs one command and returns an exit code.
 //!
-//! Promises: answers go to standard output and everything else to standard error; an error is one
-//! line that says what to do next; the exit code is 0 only on success, and tells scripts the kind
-//! of failure (see `CliError::exit_code`); `--json` gives every answer as one JSON document.
+//! Guarantees: results go to stdout and everything else to stderr. An error is one line and
+//! suggests a remedy. The exit code is 0 only on success and identifies the kind of failure (see
+//! `CliError::exit_code`). With `--json`, each result is a single JSON document.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ mod variables;
 
 /// The default endpoint of all commands: the first node of `kinfold dev`.
 const DEFAULT_ENDPOINT: &str = "http://127.0.0.1:8101";
-/// How long the runtime's remaining tasks may take to end after their command.
+/// Time that background tasks get to finish after a command returns.
 const LINGER: Duration = Duration::from_secs(2);
 
 const AFTER_HELP: &str = "\
@@ -78,7 +78,7 @@ Exit codes:
   8 the endpoint does not have this path: it is no node, a proxy, or another release
   70 a node stopped after an internal error   74 a node stopped because an fsync failed";
 
-/// A replicated store whose conflicts are folded by WebAssembly modules
+/// A distributed key-value store that resolves write conflicts with WebAssembly modules
 #[derive(Parser, Debug)]
 #[command(name = "kinfold", version, after_help = AFTER_HELP, propagate_version = true)]
 pub struct Cli {
@@ -88,10 +88,10 @@ pub struct Cli {
     command: Command,
 }
 
-/// What every command takes.
+/// Options shared by all commands.
 #[derive(Args, Debug, Clone)]
 struct Common {
-    /// A node to talk to, or several separated by commas
+    /// URL of a node, or several URLs separated by commas
     #[arg(
         long,
         global = true,
@@ -100,14 +100,14 @@ struct Common {
         default_value = DEFAULT_ENDPOINT
     )]
     endpoint: String,
-    /// Answer with JSON, for scripts
+    /// Print results as JSON
     #[arg(long, global = true)]
     json: bool,
-    /// Show the key in this file; KINFOLD_KEY may hold one, too
+    /// Authenticate with the access key in this file (or set KINFOLD_KEY)
     #[arg(long, global = true, value_name = "FILE")]
     key_file: Option<PathBuf>,
-    /// Show the key that comes on standard input. It is no argument, since others on this
-    /// machine can see those
+    /// Read the access key from standard input. The key cannot be passed as an argument, because
+    /// other local users can see arguments
     #[arg(
         id = "key_on_stdin",
         long = "key",
@@ -116,21 +116,21 @@ struct Common {
         conflicts_with = "key_file"
     )]
     key: Option<String>,
-    /// Check the nodes' certificates against the authorities in this PEM file
+    /// Verify node certificates against the CA certificates in this PEM file
     #[arg(long, global = true, env = "KINFOLD_CA", value_name = "FILE")]
     ca: Option<PathBuf>,
 }
 
-/// The variable with the key that commands send by default.
+/// Environment variable that holds the default access key.
 const KEY_VARIABLE: &str = "KINFOLD_KEY";
 
 impl Common {
-    /// Whether the endpoint was given, and is not the default.
+    /// Returns whether the user specified an endpoint instead of using the default.
     fn names_endpoint(&self) -> bool {
         self.endpoint != DEFAULT_ENDPOINT || std::env::var_os("KINFOLD_ENDPOINT").is_some()
     }
 
-    /// The authorities that check the nodes' certificates.
+    /// Returns client settings with the CA certificates from `--ca` and no access key.
     fn authorities(&self) -> Result<Access, CliError> {
         let access = Access::default();
         match &self.ca {
@@ -139,7 +139,7 @@ impl Common {
         }
     }
 
-    /// The key that nodes get, and the authorities that check their certificates.
+    /// Returns client settings with the user's access key and CA certificates.
     fn access(&self) -> Result<Access, CliError> {
         let access = self.authorities()?;
         let key = match (&self.key_file, self.key.as_deref()) {
@@ -163,16 +163,16 @@ impl Common {
         self.client_for(None)
     }
 
-    /// A client without a key, for requests that are signed.
+    /// Returns a client that sends no access key, for requests signed with the cluster secret.
     fn client_without_key(&self) -> Result<Client, CliError> {
         let access = self.authorities()?;
         Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT, &access)?)
     }
 
-    /// A client that waits at least as long as a server with this timeout.
+    /// Returns a client whose timeout is longer than the server-side timeout `timeout_ms`.
     fn client_for(&self, timeout_ms: Option<u64>) -> Result<Client, CliError> {
         let asked = Duration::from_millis(timeout_ms.unwrap_or(0));
-        // This is longer than the server's own timeout, so that its answer says what failed.
+        // Let the server time out first, because its error response explains what failed.
         let patience = asked.saturating_add(Duration::from_secs(5));
         Ok(Client::with_access(&self.endpoint, DEFAULT_TIMEOUT.max(patience), &self.access()?)?)
     }
@@ -184,11 +184,11 @@ impl Common {
 
 #[derive(Subcommand, Debug)]
 enum Command {
-    /// Run one node
+    /// Run a node
     Serve(serve::ServeArgs),
-    /// Run three nodes in one process, to try things out
+    /// Run a three-node development cluster in one process
     Dev(dev::DevArgs),
-    /// Run one node for programs that are written for Amazon DynamoDB
+    /// Run a single node for applications that use the Amazon DynamoDB API
     Dynamodb(dynamodb::DynamoDbArgs),
     /// Read an item
     Get(get::GetArgs),
@@ -196,50 +196,50 @@ enum Command {
     Put(put::PutArgs),
     /// Delete an item
     Delete(delete::DeleteArgs),
-    /// Apply an operation to an item of a data-type table
+    /// Apply an operation to an item in a data-type table
     Op(op::OpArgs),
-    /// List items
+    /// List the items of a table or partition key
     List(Box<list::ListArgs>),
-    /// Send many requests for items at once
+    /// Send a batch of item requests
     Batch(batch::BatchArgs),
-    /// Do several things at one moment, or none of them
+    /// Run a transaction
     Transact(transact::TransactArgs),
-    /// Show which items changed, or follow them
+    /// Read or follow a table's change feed
     Changes(changes::ChangesArgs),
-    /// Keep all items in one file, or add to it what changed since
+    /// Create a backup file, or update one incrementally
     Backup(backup::BackupArgs),
-    /// Make tables of a backup
+    /// Restore tables from a backup
     Restore(restore::RestoreArgs),
-    /// Write the items of files into a table: exports of DynamoDB, CSV, NDJSON
+    /// Import items from DynamoDB export, CSV or NDJSON files
     Import(moving::import::ImportArgs),
-    /// Write the items of a table to such files
+    /// Export a table to DynamoDB export, CSV or NDJSON files
     Export(moving::export::ExportArgs),
-    /// Look after tables
+    /// Manage tables
     #[command(subcommand)]
     Table(table::TableCommand),
-    /// Look after the modules that fold siblings
+    /// Manage reconcilers, the modules that merge conflicting writes
     #[command(subcommand)]
     Reconciler(reconciler::ReconcilerCommand),
-    /// Look at the cluster, and let nodes go
+    /// Inspect the cluster and decommission nodes
     #[command(subcommand)]
     Cluster(cluster::ClusterCommand),
-    /// Look after keys, the cluster's secret and certificates
+    /// Manage access keys, the cluster secret and TLS certificates
     #[command(subcommand)]
     Access(access::AccessCommand),
-    /// Check what a node is told, and show what counts
+    /// Validate a node's config and show its effective settings
     #[command(subcommand)]
     Config(Box<config::ConfigCommand>),
-    /// Load a cluster, and say how fast it is
+    /// Run a load test and report throughput and latency
     Bench(Box<bench::BenchArgs>),
-    /// Play clusters under faults, and check that nothing is lost
+    /// Simulate clusters with injected faults and check that no data is lost
     Simulate(Box<simulate::SimulateArgs>),
-    /// Print completions for a shell
+    /// Print shell completions
     Completions(manual::CompletionsArgs),
-    /// Write man pages
+    /// Generate man pages
     Man(manual::ManArgs),
 }
 
-/// Runs the command that the arguments name, and returns its exit code.
+/// Parses `arguments`, runs the command and returns its exit code.
 pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     let cli = match Cli::try_parse_from(arguments) {
         Ok(cli) => cli,
@@ -257,8 +257,7 @@ pub fn run(arguments: impl IntoIterator<Item = OsString>) -> ExitCode {
     }
 }
 
-/// Handles arguments that name no command to run: prints help, the version, or one line about the
-/// mistake.
+/// Handles a clap error by printing the help, the version, or a one-line usage error.
 fn refuse(error: &clap::Error) -> ExitCode {
     use clap::error::ErrorKind;
     let is_help = matches!(
@@ -268,7 +267,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
             | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand
     );
     if is_help {
-        // If this cannot be printed, there is no other place to report it.
+        // Ignore a failure to print, because there is nowhere to report it.
         let _ = error.print();
     } else {
         logging::say(&format!("kinfold: {}", usage_line(error)));
@@ -276,8 +275,7 @@ fn refuse(error: &clap::Error) -> ExitCode {
     ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(1))
 }
 
-/// The mistake in the arguments with clap's own tip, but without the usage, which is on further
-/// lines.
+/// Condenses a clap error and its tip into one line, dropping the usage section.
 fn usage_line(error: &clap::Error) -> String {
     let text = error.to_string();
     let said = text
@@ -294,17 +292,17 @@ fn dispatch(cli: Cli) -> Result<(), CliError> {
     let serves = matches!(cli.command, Command::Serve(_) | Command::Dev(_) | Command::Dynamodb(_));
     if !serves {
         huge_pages::refuse();
-        // A node writes these warnings to its log.
+        // Commands that run a node write these warnings to the node's log instead.
         for warning in variables::warnings() {
             logging::say(&format!("kinfold: warning: {warning}"));
         }
     }
-    // These commands read on several threads, which block.
+    // Backup and restore do blocking reads on several threads.
     let reads_much = matches!(cli.command, Command::Backup(_) | Command::Restore(_));
     if reads_much {
         scheduling::stand_back();
     }
-    // Clients wait for this one at its end.
+    // A table copy keeps normal priority, because clients wait for its final phase.
     let copies = matches!(cli.command, Command::Table(table::TableCommand::Copy(_)));
     let mut builder = if serves || reads_much || copies {
         tokio::runtime::Builder::new_multi_thread()

@@ -18,7 +18,7 @@ Examples:
   kinfold op carts alice '{\"remove\":\"apple\"}'
   kinfold op counters visits '{\"add\":1}'";
 
-/// Applies an operation to an item of a data-type table
+/// Apply an operation to an item in a data-type table
 #[derive(Args, Debug)]
 #[command(
     after_help = EXAMPLES,
@@ -26,14 +26,14 @@ Examples:
 )]
 pub struct OpArgs {
     table: String,
-    /// The partition key: any bytes
+    /// Partition key (arbitrary bytes)
     key: OsString,
-    /// The sort key, in tables that have them, and the operation; - reads the
-    /// operation from standard input
+    /// Sort key, if the table has sort keys, followed by the operation; - reads the operation from
+    /// standard input
     #[arg(value_name = "SORT_KEY] [JSON", num_args = 1..=2, required = true)]
     rest: Vec<OsString>,
-    /// When the item ends: a span like 30d, a time like 2027-01-31T12:00:00Z, or never
-    /// [default: as the table says, or when it would have]
+    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, or never [default: the
+    /// table's TTL, or the item's current expiry]
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]

@@ -1,4 +1,4 @@
-//! Prints answers: bytes, JSON, or tables, which have lines on a terminal and spaces elsewhere.
+//! Prints command results as raw bytes, JSON or tables. Tables only have borders on a terminal.
 
 use std::io::{IsTerminal, Write};
 
@@ -9,27 +9,27 @@ use serde_json::Value;
 
 use super::error::CliError;
 
-/// How much of a value a table shows, in characters: what fits beside the other columns on a usual
-/// terminal.
+/// Number of characters of a value shown in a table cell. Fits next to the other columns on a
+/// typical terminal.
 const PREVIEW_CHARS: usize = 48;
 
-/// The narrowest terminal for which a table is fitted. On narrower ones, long lines are easier to
-/// read than columns of a single letter.
+/// Minimum terminal width for wrapping table cells. Below it, overlong lines are more readable than
+/// very narrow columns.
 const MIN_WIDTH: u16 = 20;
 
-/// The longest word that is not broken to fit a table into a terminal, in characters: people copy
-/// names and addresses from tables.
+/// Words up to this many characters are never wrapped, so that names and addresses can be copied
+/// from a table.
 const MAX_WHOLE_WORD: u16 = 24;
-/// The width that each column has besides its text.
+/// Padding per table column, in characters.
 const PADDING: u16 = 2;
 
-/// The length of the longest word in a cell, in characters.
+/// Returns the length of the longest word in a cell, in characters.
 fn longest_word(cell: &str) -> u16 {
     let widths = cell.split_whitespace().map(|word| word.chars().count());
     u16::try_from(widths.max().unwrap_or_default()).unwrap_or(u16::MAX)
 }
 
-/// Standard output, and how it is written.
+/// Writes results to stdout, depending on `--json` and on whether stdout is a terminal.
 pub struct Output {
     pub json: bool,
     pub terminal: bool,
@@ -40,7 +40,7 @@ impl Output {
         Output { json, terminal: std::io::stdout().is_terminal() }
     }
 
-    /// Prints bytes as they are; on a terminal it adds a line end if there is none.
+    /// Prints raw bytes. On a terminal, adds a trailing newline if it is missing.
     pub fn bytes(&self, bytes: &[u8]) -> Result<(), CliError> {
         let mut out = std::io::stdout().lock();
         let ends = !self.terminal || bytes.ends_with(b"\n");
@@ -50,7 +50,7 @@ impl Output {
             .map_err(|source| CliError::Output { source })
     }
 
-    /// Prints a line.
+    /// Prints a line to stdout.
     pub fn line(&self, text: &str) -> Result<(), CliError> {
         let mut out = std::io::stdout().lock();
         writeln!(out, "{text}")
@@ -58,7 +58,7 @@ impl Output {
             .map_err(|source| CliError::Output { source })
     }
 
-    /// Prints a line for people; scripts do not get it.
+    /// Prints an informational line, but only on a terminal and without `--json`.
     pub fn note(&self, text: &str) -> Result<(), CliError> {
         if self.terminal && !self.json {
             self.line(text)?;
@@ -71,7 +71,7 @@ impl Output {
         self.line(&value.to_string())
     }
 
-    /// Prints a table.
+    /// Prints a table, fitted to the terminal width where possible.
     pub fn table(&self, header: &[&str], rows: Vec<Vec<String>>) -> Result<(), CliError> {
         let words = |column: usize| {
             let cells = rows.iter().filter_map(|row| row.get(column));
@@ -80,12 +80,12 @@ impl Output {
         };
         let longest: Vec<u16> = (0..header.len()).map(words).collect();
         let mut table = self.drawn(header, rows);
-        // Some terminals do not know their width and say that it is 0.
+        // Some terminals report a width of 0.
         let width = table.width().unwrap_or_default();
         let least = |longest: &u16| longest.min(&MAX_WHOLE_WORD) + PADDING;
         let needed: u16 = longest.iter().map(|longest| least(longest) + 1).sum();
         if self.terminal && needed >= width {
-            // Lines that the terminal breaks are easier to read without a frame.
+            // The table does not fit. Wrapped lines are easier to read without borders.
             table.load_style(presets::NOTHING);
         } else if self.terminal && width >= MIN_WIDTH {
             for (column, longest) in table.column_iter_mut().zip(longest) {
@@ -97,8 +97,8 @@ impl Output {
         self.line(&table.trim_fmt())
     }
 
-    /// Prints a table of figures, aligned on the right except for the first `names` columns. If
-    /// there is no room, lines become too long rather than figures broken.
+    /// Prints a table of numbers, right-aligned except for the first `label_columns` columns. Cells
+    /// are never wrapped.
     pub fn figures(
         &self,
         header: &[&str],
@@ -127,7 +127,8 @@ impl Output {
     }
 }
 
-/// A field of a JSON answer as a cell: a text without its quotes, and a dash for null.
+/// Formats a JSON value for a table cell: strings without quotes, booleans as yes or no, and null
+/// as a dash.
 pub fn cell(value: &Value) -> String {
     match value {
         Value::Null => "-".to_owned(),
@@ -138,7 +139,7 @@ pub fn cell(value: &Value) -> String {
     }
 }
 
-/// The beginning of a value, for a table: text as text, anything else in hex.
+/// Returns a truncated preview of a value: as text if it is printable, otherwise in hex.
 pub fn preview(bytes: &[u8]) -> String {
     let printable = std::str::from_utf8(bytes)
         .ok()
@@ -161,17 +162,17 @@ pub fn preview(bytes: &[u8]) -> String {
     if is_whole { shown } else { shown + "…" }
 }
 
-/// A value in base64, as in JSON answers and the HTTP API.
+/// Encodes bytes as standard base64, as used in JSON output and the HTTP API.
 pub fn encode(bytes: &[u8]) -> String {
     STANDARD.encode(bytes)
 }
 
-/// The bytes of a base64 field; none when it is not valid.
+/// Decodes standard base64. Returns `None` if `text` is invalid.
 pub fn decode(text: &str) -> Option<Vec<u8>> {
     STANDARD.decode(text).ok()
 }
 
-/// A list in an answer.
+/// Returns the array in field `key` of a JSON response, or an empty slice if there is none.
 pub fn list<'a>(answer: &'a Value, key: &str) -> &'a [Value] {
     answer[key].as_array().map_or(&[], Vec::as_slice)
 }

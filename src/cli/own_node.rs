@@ -1,9 +1,9 @@
-//! Finds the node that runs beside this command, by the environment variables that both have: in a
-//! container.
+//! Readiness check for the node in the same container, which is located through their shared
+//! environment variables.
 //!
-//! Promises: a health check needs no settings that the node does not have. It connects to the
-//! node's own address, with TLS if the node has a certificate, which must be valid for the address
-//! that other nodes dial; it sends no key.
+//! Guarantees: the check needs no settings beyond the node's own. It connects to the node's listen
+//! address, with TLS if the node has a certificate, which must be valid for the advertised host. It
+//! sends no access key.
 
 use std::env;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -23,31 +23,32 @@ use super::error::CliError;
 use super::serve::NodeConfigArgs;
 use crate::config::Config;
 
-/// How long connecting may take, and then the answer: together they take less time than Docker
-/// allows.
+/// Timeout for connecting, and again for the response. The total stays below Docker's health check
+/// timeout.
 const PATIENCE: Duration = Duration::from_secs(2);
-/// How much is read of an answer that gives the reason.
+/// Maximum number of bytes read from an error response.
 const MAX_ANSWER_BYTES: usize = 64 << 10;
 
-/// What `kinfold serve` is told without arguments.
+/// The options that `kinfold serve` reads from environment variables.
 #[derive(Parser)]
 struct Variables {
     #[command(flatten)]
     told: NodeConfigArgs,
 }
 
-/// The config of the node that these variables describe; none if they describe none.
+/// Loads the local node's config from the environment. Returns `None` if the environment does not
+/// describe a valid node.
 pub fn config() -> Option<Config> {
     let tell = ["KINFOLD_CONFIG", "KINFOLD_LISTEN"];
     if tell.iter().all(|name| env::var_os(name).is_none()) {
         return None;
     }
-    // With variables that cannot be read, the node does not run either.
+    // If the variables are invalid, the node cannot be running either.
     let variables = Variables::try_parse_from(["kinfold"]).ok()?;
     variables.told.load().ok()
 }
 
-/// The address at which the node's own machine reaches it.
+/// Returns the node's listen address, with a wildcard IP replaced by loopback.
 fn address(config: &Config) -> SocketAddr {
     let mut address = config.node.listen;
     match address.ip() {
@@ -70,7 +71,7 @@ fn target(config: &Config) -> anyhow::Result<Target> {
     Ok(Target::tls(address, host, authorities.transpose()?)?)
 }
 
-/// Asks the node whether it serves, or why not.
+/// Requests `/readyz` from the local node. Fails with the node's reason if it is not ready.
 pub async fn ask(config: &Config) -> Result<(), CliError> {
     let target = target(config)
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;

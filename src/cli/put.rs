@@ -24,7 +24,7 @@ Examples:
   kinfold put locks report me --if-absent --json | jq .version
   kinfold put locks report me --if-match \"$(kinfold get locks report --json | jq -r .etag)\"";
 
-/// Writes an item
+/// Write an item
 #[derive(Args, Debug)]
 #[command(
     after_help = EXAMPLES,
@@ -32,25 +32,25 @@ Examples:
 )]
 pub struct PutArgs {
     table: String,
-    /// The partition key: any bytes
+    /// Partition key (arbitrary bytes)
     key: OsString,
-    /// The sort key, in tables that have them, and the value; - reads the value
-    /// from standard input
+    /// Sort key, if the table has sort keys, followed by the value; - reads the value from standard
+    /// input
     #[arg(value_name = "SORT_KEY] [VALUE", num_args = 0..=2)]
     rest: Vec<OsString>,
     /// Read the value from this file
     #[arg(long, value_name = "FILE")]
     file: Option<PathBuf>,
-    /// The value's media type [default: JSON or text where it looks like it, else bytes]
+    /// Media type of the value [default: detected as JSON, text or binary]
     #[arg(long, value_name = "TYPE")]
     content_type: Option<String>,
-    /// When it ends: a span like 30d, a time like 2027-01-31T12:00:00Z, or never [default: as
-    /// the table says]
+    /// Item expiry: a TTL such as 30d, a time such as 2027-01-31T12:00:00Z, or never [default: the
+    /// table's TTL]
     #[arg(long, value_name = "SPAN | TIME")]
     expires: Option<String>,
     #[command(flatten)]
     matching: MatchArgs,
-    /// Only if there is no such item. In strict tables
+    /// Write only if the item does not exist. Strict tables only
     #[arg(long, conflicts_with = "if_match")]
     if_absent: bool,
     #[command(flatten)]
@@ -60,7 +60,8 @@ pub struct PutArgs {
 }
 
 impl PutArgs {
-    /// The sort key and the value.
+    /// Returns the optional sort key and the value, which comes from the arguments, `--file` or
+    /// stdin.
     fn sort_key_and_value(&mut self) -> Result<(Option<OsString>, Vec<u8>), CliError> {
         let mut rest = std::mem::take(&mut self.rest);
         if let Some(path) = &self.file {

@@ -1,4 +1,5 @@
-//! `kinfold restore`: makes tables from a backup, or writes some of its items into a live table.
+//! `kinfold restore`: recreates tables from a backup, or restores individual items into a live
+//! table.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -26,16 +27,16 @@ Examples:
   kinfold restore all.backup --table carts --key alice --into carts --dry-run
   kinfold restore all.backup --all          everything, into a new cluster";
 
-/// Makes tables of a backup
+/// Restore tables from a backup
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct RestoreArgs {
-    /// What `kinfold backup` made
+    /// Backup file created by `kinfold backup`
     file: PathBuf,
-    /// The table to restore
+    /// Table to restore
     #[arg(long, value_name = "NAME", required_unless_present_any = ["all", "keys"])]
     table: Option<String>,
-    /// What it is to be called: a name that no table has
+    /// Name for the restored table; must not be in use
     #[arg(
         id = "new_name",
         long = "as",
@@ -43,31 +44,32 @@ pub struct RestoreArgs {
         required_unless_present_any = ["all", "into", "keys"]
     )]
     new_name: Option<String>,
-    /// All tables, under the names that they had
+    /// Restore all tables under their original names
     #[arg(long, conflicts_with_all = ["table", "new_name"])]
     all: bool,
-    /// The access keys alone, where the tables are there already
+    /// Restore only the access keys
     #[arg(long, conflicts_with_all = ["table", "new_name", "all", "into", "dry_run"])]
     keys: bool,
-    /// A live table that gets the items of one partition key
+    /// Restore the items of one partition key into this live table
     #[arg(long, value_name = "TABLE", conflicts_with_all = ["all", "new_name"])]
     into: Option<String>,
-    /// A partition key that is no text, in base64
+    /// Partition key in base64, for binary keys
     #[arg(long, value_name = "BASE64", requires = "into")]
     key_base64: Option<String>,
-    /// Of that partition key only the item with this sort key
+    /// Restore only the item with this sort key
     #[arg(long, value_name = "SORT_KEY", requires = "into")]
     sort_key: Option<OsString>,
-    /// Show what would be written, and write nothing
+    /// Show what would be restored, without writing
     #[arg(long)]
     dry_run: bool,
-    /// As of this time, like 2026-12-18T03:00:00Z; without a history, of the newest backup by then
+    /// Point in time to restore, such as 2026-12-18T03:00:00Z; tables without history use the
+    /// latest backup before that time
     #[arg(long, value_name = "TIME")]
     at: Option<String>,
-    /// `never` brings back items that have expired since, and takes the ends of all
+    /// With `never`, also restore expired items, and remove the TTL from all items
     #[arg(long, value_name = "never", value_parser = ["never"])]
     expires: Option<String>,
-    /// Leave out what is damaged, and list it
+    /// Skip corrupt items and list them
     #[arg(long)]
     skip_damaged: bool,
 }
@@ -124,7 +126,7 @@ pub async fn run(common: &Common, args: RestoreArgs) -> Result<(), CliError> {
     whole(&report)
 }
 
-/// An error if something was not restored that should have been. The details have been shown.
+/// Returns an error if any table or item failed to restore. The details have already been printed.
 fn whole(report: &Report) -> Result<(), CliError> {
     let refused: usize = report.tables.iter().map(|table| table.refused.len()).sum();
     let missing = [(report.failed.len(), "table"), (refused, "item")];
@@ -139,7 +141,7 @@ fn whole(report: &Report) -> Result<(), CliError> {
     })
 }
 
-/// Shows people the result.
+/// Prints a restore report in human-readable form.
 fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> {
     for (name, why) in &report.damaged {
         output.line(&format!("left out: {name}: {why}"))?;
@@ -193,7 +195,7 @@ fn show(output: &Output, report: &Report, is_dry: bool) -> Result<(), CliError> 
     Ok(())
 }
 
-/// Reads a point in time.
+/// Parses the `--at` timestamp into microseconds since the Unix epoch.
 fn point(text: Option<&str>) -> Result<Option<u64>, CliError> {
     let point = text.map(|text| {
         expires::point(text.trim()).ok_or_else(|| {
@@ -203,14 +205,15 @@ fn point(text: Option<&str>) -> Result<Option<u64>, CliError> {
     point.transpose()
 }
 
-/// Writes the items of a partition key into a live table.
+/// Restores the items of one partition key into a live table.
 async fn write(common: &Common, args: RestoreArgs, into: String) -> Result<(), CliError> {
     let output = common.output();
     let given = args.key_base64.as_deref();
     let given = given.map(|text| {
         decode(text).ok_or_else(|| CliError::Usage("--key-base64 is no base64".to_owned()))
     });
-    // In all other commands --key is about access.
+    // Here the global `--key` option is the partition key. In all other commands it refers to the
+    // access key.
     let partition_key = match (given.transpose()?, &common.key) {
         (Some(key), None) => key,
         (None, Some(key)) => key.clone().into_bytes(),
@@ -247,7 +250,7 @@ async fn write(common: &Common, args: RestoreArgs, into: String) -> Result<(), C
     Ok(())
 }
 
-/// What was done with an item, in words.
+/// Describes what the restore did with an item, or would do in a dry run.
 fn deed_of(deed: &Deed, is_dry: bool) -> String {
     let would = if is_dry { "would be " } else { "" };
     match deed {

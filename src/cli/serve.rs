@@ -1,6 +1,6 @@
-//! `kinfold serve`: runs one node until it is told to stop.
+//! `kinfold serve`: runs one node until it receives a shutdown signal.
 //!
-//! Other commands use the server only through [`bind`] and [`host`] here.
+//! Other commands start nodes only through [`bind`] and [`run_node`].
 
 use std::future::Future;
 use std::io;
@@ -20,7 +20,7 @@ use crate::config::{self, Config, ConfigError, Durability, NodeSettings};
 use crate::logging::{self, LogFormat};
 use crate::server::supervisor;
 
-/// The default filter of a node's log.
+/// The default log filter of a node.
 const DEFAULT_FILTER: &str = "info";
 
 const EXAMPLES: &str = "\
@@ -33,26 +33,25 @@ Examples:
   kinfold serve --name a --listen 127.0.0.1:8101 --seeds 127.0.0.1:8101,127.0.0.1:8102
   KINFOLD_NAME=b KINFOLD_LISTEN=0.0.0.0:8101 KINFOLD_ADVERTISE=10.0.0.8:8101 kinfold serve";
 
-/// Runs one node
+/// Run a node
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ServeArgs {
-    /// Make a cluster of its own of a copied data directory: it keeps items, tables and
-    /// modules, and forgets the other members. Copies that are started with one name and
-    /// one seed list find each other
+    /// Start a new cluster from a copied data directory, keeping items, tables and modules but not
+    /// the old members. Copies started with the same name and seeds form one cluster
     #[arg(long, value_name = "NAME")]
     as_new_cluster: Option<String>,
     #[command(flatten)]
     told: NodeConfigArgs,
-    /// How to write the log, on standard error
+    /// Format of the log on standard error
     #[arg(long, env = "KINFOLD_LOG_FORMAT", value_enum, default_value = "text")]
     log_format: LogFormat,
 }
 
-/// What a node is told: the config file, and what wins over it.
+/// A node's config file and the flags that override it.
 #[derive(Args, Clone, Debug)]
 pub struct NodeConfigArgs {
-    /// The config file
+    /// Path of the config file
     #[arg(long, env = "KINFOLD_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
     #[command(flatten)]
@@ -60,24 +59,24 @@ pub struct NodeConfigArgs {
 }
 
 impl NodeConfigArgs {
-    /// The settings of this file, and those that override them.
+    /// Combines a config file path with overrides for its `[node]` section.
     pub fn new(file: PathBuf, node: NodeArgs) -> Self {
         NodeConfigArgs { config: Some(file), node }
     }
 
-    /// Reads the file.
+    /// Loads the config file and applies the overrides.
     pub fn load(&self) -> Result<Config, ConfigError> {
         Config::load(self.config.as_deref(), self.node.clone().into())
     }
 }
 
-/// What every log takes.
+/// Logging options.
 #[derive(Args, Debug)]
 pub struct LogArgs {
-    /// What to log: a level, or more, like warn,kinfold=debug [default: info; dev: warn]
+    /// Log level or filter, such as warn,kinfold=debug [default: info; dev: warn]
     #[arg(long, env = "KINFOLD_LOG", value_name = "FILTER")]
     log: Option<String>,
-    /// How to write it, on standard error
+    /// Format of the log on standard error
     #[arg(long, env = "KINFOLD_LOG_FORMAT", value_enum, default_value = "text")]
     log_format: LogFormat,
 }
@@ -96,35 +95,35 @@ fn start_log(filter: Option<&str>, format: LogFormat) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The `[node]` section in flags and variables.
+/// Flags and environment variables that override the `[node]` config section.
 #[derive(Args, Clone, Debug)]
 pub struct NodeArgs {
-    /// The node's name, unique in the cluster
+    /// Node name, unique in the cluster
     #[arg(long, env = "KINFOLD_NAME")]
     name: Option<String>,
-    /// Where to listen [default: 127.0.0.1:8101]; port 0 takes a free one
+    /// Address to listen on; port 0 picks a free port [default: 127.0.0.1:8101]
     #[arg(long, env = "KINFOLD_LISTEN", value_name = "IP:PORT")]
     listen: Option<String>,
-    /// Where other nodes connect to [default: where it listens]
+    /// Address that other nodes connect to [default: the listen address]
     #[arg(long, env = "KINFOLD_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
-    /// Where to keep the data [default: data/NAME]
+    /// Data directory [default: data/NAME]
     #[arg(long, env = "KINFOLD_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
-    /// Whom to ask for the cluster; the first one founds it [default: itself]
+    /// Seed nodes to contact; the first one bootstraps the cluster [default: this node]
     #[arg(long, env = "KINFOLD_SEEDS", value_name = "HOST:PORT,…", value_delimiter = ',')]
     seeds: Option<Vec<String>>,
-    /// The share of the data relative to other nodes [default: 1]
+    /// Share of the data relative to other nodes [default: 1]
     #[arg(long, env = "KINFOLD_WEIGHT")]
     weight: Option<f64>,
-    /// The zone; replicas go to distinct ones [default: default]
+    /// Failure zone; replicas are placed in distinct zones [default: default]
     #[arg(long, env = "KINFOLD_ZONE")]
     zone: Option<String>,
-    /// What an acknowledged write survives: commit, power loss; os, a crash of
-    /// the process [default: commit]
+    /// Durability of acknowledged writes: commit survives power loss, os survives a process crash
+    /// [default: commit]
     #[arg(long, env = "KINFOLD_DURABILITY", value_enum)]
     durability: Option<DurabilityArg>,
-    /// What to log: a level, or more, like warn,kinfold=debug [default: info]
+    /// Log level or filter, such as warn,kinfold=debug [default: info]
     #[arg(long, env = "KINFOLD_LOG", value_name = "FILTER")]
     log: Option<String>,
 }
@@ -142,7 +141,7 @@ impl From<NodeArgs> for NodeSettings {
             listen: args.listen,
             advertise: args.advertise,
             data_dir: args.data_dir,
-            // An empty variable counts as not set.
+            // An empty `KINFOLD_SEEDS` means no seeds.
             seeds: args
                 .seeds
                 .map(|seeds| seeds.into_iter().filter(|seed| !seed.is_empty()).collect()),
@@ -162,7 +161,7 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
     config.node.as_new_cluster = args.as_new_cluster.map(Into::into);
     config.node.tells_founding = true;
     start_log(config.node.log.as_deref(), args.log_format)?;
-    // These are mistakes in a file, which a restart cannot mend.
+    // Report unusable files as config errors, because restarting would not fix them.
     crate::server::check(&config)
         .map_err(|source| CliError::BadConfig { file: config.file.clone(), source })?;
     raise_file_limit();
@@ -171,7 +170,7 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
     announce(&common.output(), &config, listener.address())?;
     let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
     let stopped = async move {
-        // A dropped sender means the same as a message: stop.
+        // Dropping the sender also signals shutdown.
         let _ = stopped.await;
     };
     let (changed, reloads) = watch::channel(config.clone());
@@ -191,7 +190,7 @@ pub async fn run(common: &Common, args: ServeArgs) -> Result<(), CliError> {
 
 fn announce(output: &Output, config: &Config, bound: SocketAddr) -> Result<(), CliError> {
     if output.json {
-        // This is for scripts that asked for a free port.
+        // Scripts that listen on port 0 read the actual endpoint from this line.
         let told = output.json(&json!({
             "name": &*config.node.name,
             "endpoint": format!("http://{bound}"),
@@ -219,8 +218,8 @@ fn announce(output: &Output, config: &Config, bound: SocketAddr) -> Result<(), C
     Ok(())
 }
 
-/// Raises the limit of open files to the most that the process may have: each connection needs one,
-/// and the usual limit is 1,024, which is meant for programs that use `select`.
+/// Raises the soft open file limit to the hard limit. Each connection needs a descriptor, and the
+/// default of 1,024 only exists for programs that use `select`.
 fn raise_file_limit() {
     use rustix::process::{Resource, getrlimit, setrlimit};
     let mut limit = getrlimit(Resource::Nofile);
@@ -230,7 +229,7 @@ fn raise_file_limit() {
     }
 }
 
-/// Listens at a node's address.
+/// Binds a node's listen address. Errors include a suggested remedy.
 pub fn bind(address: SocketAddr) -> Result<Listener, CliError> {
     Listener::bind(address).map_err(|source| CliError::Bind {
         address: address.to_string(),
@@ -249,8 +248,8 @@ pub fn bind(address: SocketAddr) -> Result<Listener, CliError> {
     })
 }
 
-/// Runs a node on a listener until `shutdown` ends, then drains it. Changed settings come through
-/// `reloads`.
+/// Runs a node on `listener` until `shutdown` completes, then drains it. Reloaded configs arrive
+/// through `reloads`.
 pub async fn host(
     config: Config,
     listener: Listener,
@@ -260,14 +259,15 @@ pub async fn host(
     crate::server::run(config, listener, shutdown, reloads).await
 }
 
-/// Whether a hangup means that this process's terminal has closed.
+/// Returns whether SIGHUP means that the controlling terminal has closed, rather than a reload
+/// request.
 fn ends_with_its_terminal() -> bool {
-    // A process that was started with `nohup` should go on then.
+    // A process started with `nohup` must survive the closing of its terminal.
     std::fs::File::open("/dev/tty").is_ok() && !is_ignored(libc::SIGHUP)
 }
 
-/// Reads the node's settings again whenever a hangup comes that does not mean its end. Settings
-/// that cannot be used change nothing, and the log says so.
+/// Reloads the config on each SIGHUP, unless SIGHUP means exit. An invalid config is logged and
+/// ignored.
 async fn reload_on_hangup(told: NodeConfigArgs, changed: watch::Sender<Config>) {
     use tokio::signal::unix::{SignalKind, signal};
     if ends_with_its_terminal() {
@@ -295,7 +295,7 @@ async fn reload_on_hangup(told: NodeConfigArgs, changed: watch::Sender<Config>) 
     }
 }
 
-/// Logs which of the changed settings only count after a restart, or never.
+/// Logs a config reload, listing changed settings that need a restart or are fixed at bootstrap.
 fn tell_of_reload(changed: &[String]) {
     let (fixed, later): (Vec<&str>, Vec<&str>) =
         changed.iter().map(String::as_str).partition(|key| config::FIXED_AT_BIRTH.contains(key));
@@ -314,12 +314,13 @@ fn tell_of_reload(changed: &[String]) {
     }
 }
 
-/// Ends when the process is told to stop: by Ctrl-C, SIGTERM, or SIGHUP.
+/// Completes on SIGINT, SIGTERM or, unless it is ignored, SIGHUP.
 pub async fn shutdown_signal() -> Result<(), CliError> {
     told_to_stop(!is_ignored(libc::SIGHUP)).await
 }
 
-/// Listens for signals from this call on, and not only from when the result is awaited.
+/// Returns a future that completes on a shutdown signal. The handlers are installed immediately,
+/// not on the first poll.
 fn told_to_stop(hears_hangups: bool) -> impl Future<Output = Result<(), CliError>> {
     use tokio::signal::unix::{SignalKind, signal};
     let listen = |kind| signal(kind).map_err(|source| CliError::Signals { source });
@@ -345,21 +346,22 @@ fn told_to_stop(hears_hangups: bool) -> impl Future<Output = Result<(), CliError
     }
 }
 
-/// Whether the process was started to ignore a signal.
+/// Returns whether the disposition of `signal` is `SIG_IGN`.
 #[allow(unsafe_code)]
 fn is_ignored(signal: libc::c_int) -> bool {
     let mut present = std::mem::MaybeUninit::<libc::sigaction>::zeroed();
-    // SAFETY: nothing is set; the present action is written into memory that is large enough for
-    // it, and if nothing is written, a structure of zeros is a valid one.
+    // SAFETY: with a null new action, `sigaction` only writes the current action into a correctly
+    // sized buffer. If it writes nothing, the zeroed struct is still valid.
     unsafe {
         let found = libc::sigaction(signal, std::ptr::null(), present.as_mut_ptr()) == 0;
         found && present.assume_init().sa_sigaction == libc::SIG_IGN
     }
 }
 
-/// Ends the process at a second signal, without waiting for requests in hand.
+/// Makes a second shutdown signal exit the process immediately, without waiting for in-flight
+/// requests.
 pub fn exit_on_second_signal() {
-    // A terminal that closes may send several hangups, so they do not count here.
+    // Ignore SIGHUP here, because a closing terminal may send it several times.
     let told = told_to_stop(false);
     tokio::spawn(async {
         if told.await.is_ok() {

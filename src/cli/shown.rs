@@ -1,4 +1,4 @@
-//! Turns items of answers into cells of tables.
+//! Formats the items of API responses as table cells.
 
 use std::collections::BTreeMap;
 
@@ -7,7 +7,8 @@ use serde_json::value::RawValue;
 
 use super::output::{decode, preview};
 
-/// An item whose value is text: as a JSON number it could lose digits, or not be valid.
+/// Parses an item's JSON but keeps its value as text, because parsing a number could lose precision
+/// or overflow.
 pub fn item(json: &str) -> Value {
     let fields: BTreeMap<String, &RawValue> = serde_json::from_str(json).unwrap_or_default();
     let shown = fields.into_iter().map(|(name, field)| {
@@ -25,7 +26,8 @@ pub fn item(json: &str) -> Value {
     shown.collect()
 }
 
-/// A field as text, or from base64.
+/// Returns a preview of the field `name` or of its `_base64` variant, or a dash if both are
+/// missing.
 pub fn shown(item: &Value, name: &str) -> String {
     let base64 = item[format!("{name}_base64")].as_str().and_then(decode);
     match (item.get(name), base64) {
@@ -36,7 +38,7 @@ pub fn shown(item: &Value, name: &str) -> String {
     }
 }
 
-/// An item's value, or a text in its place.
+/// Returns a preview of an item's value, or of all its siblings if it has a conflict.
 pub fn value(item: &Value) -> String {
     let Some(siblings) = item["conflict"].as_array() else {
         return shown(item, "value");

@@ -1,9 +1,9 @@
-//! `kinfold simulate`: runs simulated clusters under faults, and looks for a seed that breaks an
-//! invariant.
+//! `kinfold simulate`: runs deterministic cluster simulations with injected faults, searching for a
+//! seed that violates an invariant.
 //!
-//! Promises: a seed that fails is printed with the command that repeats the run, in the shortest
-//! form that was found; the exit code is 0 only if none failed and, in a large sample of unmodified
-//! plans, every check ran at least once.
+//! Guarantees: each failing seed is shrunk and printed with the command that reproduces it. The
+//! exit code is 0 only if no seed failed and, in a large sample of unmodified plans, every check
+//! ran at least once.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -25,14 +25,15 @@ use crate::simulation::explore::{self, Played};
 use crate::simulation::faults::{FaultSet, UnknownFault};
 use crate::simulation::plan::{SimulationPlan, Tempo};
 
-/// How long seeds are tried by default.
+/// How long to search for failing seeds by default.
 const DEFAULT_FOR: Duration = Duration::from_secs(60);
-/// How many seeds may run at a time: a machine with more cores than this has other work for them.
+/// Maximum number of seeds simulated in parallel. Larger machines are assumed to be shared with
+/// other work.
 const MAX_THREADS: usize = 64;
-/// Random seeds begin below this, so that they are easy to type.
+/// Exclusive upper bound for the first random seed, which keeps seeds easy to type.
 const RANDOM_SEEDS: u64 = 1 << 32;
-/// From this many seeds on, a check that never ran fails the command. The rarest check runs in about
-/// one seed in twenty, so a smaller sample may miss it by chance.
+/// With at least this many seeds, a check that never ran fails the command. The rarest check runs
+/// in about one seed in twenty, so a smaller sample may miss it by chance.
 const FULL_COVERAGE_SEEDS: u64 = 200;
 const MS_PER_MINUTE: f64 = 60_000.0;
 const MS_PER_HOUR: f64 = 3_600_000.0;
@@ -51,51 +52,50 @@ Examples:
   kinfold simulate --seed 7 --minutes 3 --tempo calm --nodes 5
   kinfold simulate --seed 7 --faults kill,partition --trace";
 
-/// Plays clusters under faults, and checks that nothing is lost
+/// Simulate clusters with injected faults and check that no data is lost
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct SimulateArgs {
-    /// Play this seed
+    /// Run this seed
     #[arg(long, conflicts_with_all = ["seeds", "time"])]
     seed: Option<u64>,
-    /// Play these seeds, the last one excluded
+    /// Run this range of seeds (end exclusive)
     #[arg(long, value_name = "A..B", value_parser = seeds)]
     seeds: Option<Range<u64>>,
-    /// Play new seeds for so long, such as 90s or 8h (a minute if nothing is said)
+    /// Run random seeds for this duration, such as 90s or 8h [default: 1m]
     #[arg(long = "for", value_name = "TIME", value_parser = humantime::parse_duration)]
     time: Option<Duration>,
-    /// How many simulated minutes each run lasts
+    /// Simulated minutes per run
     #[arg(long)]
     minutes: Option<f64>,
-    /// How fast clusters and their clients are
+    /// Timing profile of the simulated clusters and clients
     #[arg(long, value_enum, default_value = "both")]
     tempo: TempoArg,
-    /// How many nodes each cluster has, instead of what its seed says
+    /// Number of nodes per cluster [default: chosen by the seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..=50))]
     nodes: Option<u64>,
-    /// Which faults there are, instead of what the seed says: names separated by
-    /// commas, or none
+    /// Comma-separated faults to inject, or none [default: chosen by the seed]
     #[arg(long, value_parser = faults)]
     faults: Option<FaultSet>,
-    /// Give every cluster a strict table, not only those whose seeds say so
+    /// Include a strict table in every cluster, regardless of the seed
     #[arg(long)]
     strict: bool,
-    /// How many seeds to play at a time; as many as there are cores if not said
+    /// Number of seeds to run in parallel [default: the number of cores]
     #[arg(long)]
     threads: Option<usize>,
-    /// Tell what happened to the item that fails
+    /// Print the event trace of the failing item
     #[arg(long)]
     trace: bool,
 }
 
-/// How fast clusters and their clients are.
+/// The timing profile of simulated clusters and clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 enum TempoArg {
-    /// Seconds full of faults
+    /// Runs of a few seconds with frequent faults
     Hectic,
-    /// Minutes at the pace of production
+    /// Runs of several minutes with production timings
     Calm,
-    /// Even seeds hectic, odd ones calm
+    /// Hectic for even seeds, calm for odd seeds
     Both,
 }
 
@@ -144,7 +144,8 @@ impl SimulateArgs {
         seeds >= FULL_COVERAGE_SEEDS && !is_overridden
     }
 
-    /// The seeds to run: the first, and the end of the range.
+    /// Returns the seeds to run. Without `--seed` or `--seeds`, the range starts at a random seed
+    /// and is open-ended.
     fn range(&self) -> Range<u64> {
         match (self.seed, &self.seeds) {
             (Some(seed), _) => seed..seed.saturating_add(1),
@@ -157,7 +158,7 @@ impl SimulateArgs {
     }
 }
 
-/// The results of all runs together.
+/// Results aggregated over all simulation runs.
 #[derive(Default)]
 struct Total {
     seeds: u64,
@@ -165,7 +166,7 @@ struct Total {
     failed: Vec<(u64, Played)>,
 }
 
-/// Runs the command.
+/// Runs `kinfold simulate`.
 pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if args.minutes.is_some_and(|minutes| !(0.0..1e9).contains(&minutes)) {
@@ -237,7 +238,7 @@ fn explore_all(
             total.seeds += 1;
             total.figures.join(&played);
             if played.violation.is_some() {
-                // The failed run is shortened and shown at the end; its figures are kept.
+                // Failed runs are shrunk and reported after the search.
                 total.failed.push((seed, played));
                 if total.failed.len() >= explore::MAX_FAILURES {
                     stop.store(true, Ordering::Relaxed);
@@ -255,7 +256,7 @@ fn explore_all(
     total.into_inner().expect("no run panics with it")
 }
 
-/// Shows people the progress, on a line that is overwritten.
+/// Updates the progress line on stderr, if it is a terminal.
 fn progress(total: &Total, elapsed_ms: u64, until_ms: Option<u64>) {
     if !std::io::stderr().is_terminal() {
         return;
@@ -268,11 +269,11 @@ fn progress(total: &Total, elapsed_ms: u64, until_ms: Option<u64>) {
         total.seeds,
         total.failed.len()
     );
-    // An error here is ignored, since progress is not essential.
+    // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
 }
 
-/// A seed that failed, in its shortest form.
+/// A failing seed, with its shrunk plan and the command that reproduces it.
 struct Failure {
     seed: u64,
     plan: SimulationPlan,
@@ -311,7 +312,7 @@ fn spread(times_ms: &[u64]) -> Value {
     })
 }
 
-/// How long it took to notice, for people.
+/// Formats the count, median and p99 of failure detection times.
 fn seconds(times_ms: &[u64]) -> String {
     let percentile = |percent| {
         let ms = Detection::percentile_ms(times_ms, percent).unwrap_or(0);

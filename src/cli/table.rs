@@ -1,4 +1,4 @@
-//! `kinfold table`: lists, shows, makes, changes and deletes tables; `copy.rs` copies them.
+//! `kinfold table`: lists, shows, creates, updates and deletes tables.
 
 use std::path::{Path, PathBuf};
 
@@ -32,45 +32,45 @@ Examples:
 
 #[derive(Subcommand, Debug)]
 pub enum TableCommand {
-    /// List the tables
+    /// List tables
     List,
     /// Show a table's definition
     Show { name: String },
-    /// Make a table, or change one
+    /// Create or update a table
     Set(Box<SetArgs>),
-    /// Copy a table that is in use to a new one that is strict
+    /// Copy a live table into a new strict table
     Copy(super::copy::CopyArgs),
-    /// Delete a table and everything in it
+    /// Delete a table and all its items
     Delete {
         name: String,
-        /// Really delete it: there is no way back
+        /// Confirm the deletion, which cannot be undone
         #[arg(long)]
         yes: bool,
     },
 }
 
-/// Makes a table, or changes one
+/// Create or update a table
 #[derive(Args, Debug)]
 #[command(after_help = SET_EXAMPLES)]
 pub struct SetArgs {
     name: String,
     #[command(flatten)]
     named: Named,
-    /// The table's name again, if clients may get something else of its items, or fail
+    /// Repeat the table's name to confirm a change that may alter or break reads of its items
     #[arg(long, value_name = "TABLE")]
     confirm: Option<String>,
-    /// Take the whole definition from this JSON file; - reads standard input
+    /// Read the complete definition from this JSON file; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = names())]
     file: Option<PathBuf>,
 }
 
-/// The settings, in the order in which people see them.
+/// Returns the names of all table settings, in display order.
 fn names() -> impl Iterator<Item = &'static str> {
     SETTINGS.iter().map(|setting| setting.name)
 }
 
-/// The settings that flags set, in the form of a PATCH. Each setting has a flag, which is made from
-/// its entry in [`SETTINGS`].
+/// The table settings given as flags, as a PATCH body. One flag is generated for each entry of
+/// [`SETTINGS`].
 #[derive(Clone, Debug, Default)]
 struct Named(Map<String, Value>);
 
@@ -92,8 +92,7 @@ impl FromArgMatches for Named {
         });
         let mut named: Map<String, Value> = given.collect();
         if named.contains_key("reconciler") {
-            // An operator who names a reconciler wants its current version, unless a version is
-            // given.
+            // Setting a reconciler without a digest clears any pinned version.
             named.entry("reconciler_digest").or_insert(Value::Null);
         }
         Ok(Named(named))
@@ -105,8 +104,8 @@ impl FromArgMatches for Named {
     }
 }
 
-/// The flag of a setting. The node checks whether its value is in range, since it may be of another
-/// release.
+/// Builds the flag for a table setting. Range checks are left to the node, which may run a
+/// different release.
 fn flag(setting: &SettingInfo) -> Arg {
     let flag = Arg::new(setting.name)
         .long(setting.name.replace('_', "-"))
@@ -138,8 +137,8 @@ fn flag(setting: &SettingInfo) -> Arg {
     }
 }
 
-/// A whole definition, for nodes of releases that have no PATCH: the present one with these
-/// changes.
+/// Applies `changes` to the current definition, giving a complete definition for a PUT. Needed for
+/// new tables and for nodes without PATCH.
 fn whole(mut present: Map<String, Value>, changes: Map<String, Value>) -> Map<String, Value> {
     present.retain(|key, _| names().any(|name| name == key));
     present.extend(changes);
@@ -147,7 +146,7 @@ fn whole(mut present: Map<String, Value>, changes: Map<String, Value>) -> Map<St
     present
 }
 
-/// Reads indexes as JSON, or in the short form of the flag.
+/// Parses `--indexes`, given as JSON or in the short form `name=/field+/field,…`.
 fn indexes(text: &str) -> Result<Value, String> {
     if text.trim_start().starts_with('{') {
         return serde_json::from_str(text).map_err(|error| format!("that is no JSON: {error}"));
@@ -164,7 +163,8 @@ fn indexes(text: &str) -> Result<Value, String> {
     }
 }
 
-/// A number if the text is one; otherwise the text, which the node checks.
+/// Converts `text` to a JSON number if it is numeric, and otherwise to a string for the node to
+/// validate.
 fn number_or_text(text: String) -> Value {
     text.parse::<u64>().map_or_else(|_| Value::from(text), Value::from)
 }
@@ -215,7 +215,7 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
         vec!["name", "n", "r", "w", "reconciler", "quorum", "sort_keys", consistency::NAME];
     let mut header =
         vec!["table", "n", "r", "w", "reconciler", "quorum", "sort keys", "consistency"];
-    // Few tables have these, and whoever looks for writes that are refused needs them.
+    // Only show these columns if some table uses them. They explain why a table rejects writes.
     for (key, title) in [("restoring", "closed for"), ("moved_to", "moved to")] {
         if tables.iter().any(|table| !table[key].is_null()) {
             shown.push(key);
@@ -227,12 +227,12 @@ async fn list(output: &Output, client: &Client) -> Result<(), CliError> {
     output.table(&header, rows)
 }
 
-/// A setting of a table, as people see it. Nodes do not show the usual consistency.
+/// Formats a table setting for display. Nodes omit `consistency` for eventual tables.
 fn of_table(table: &Value, key: &str) -> String {
     match &table[key] {
         Value::Null if key == consistency::NAME => "eventual".to_owned(),
         Value::String(run) if run.starts_with(COPY_OF) => {
-            // What follows tells one run from another.
+            // Drop the run id that follows the comma.
             run.split(',').next().unwrap_or_default().to_owned()
         }
         value => cell(value),
@@ -269,7 +269,7 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
                 StatusCode::NOT_FOUND if changed.problem().code == "no_such_table" => {
                     ask(Method::PUT, whole(Map::new(), args.named.0.clone())).await?
                 }
-                // The node is of release 0.1.
+                // Release 0.1 does not support PATCH, so fall back to GET and PUT.
                 StatusCode::METHOD_NOT_ALLOWED => {
                     let present = client.get(&path(&args.name)).await?;
                     let present = match present.status {
@@ -295,7 +295,7 @@ async fn set(output: &Output, client: &Client, args: &SetArgs) -> Result<(), Cli
     Ok(())
 }
 
-/// A whole definition from a file, or from standard input.
+/// Reads a complete table definition from a JSON file, or from stdin if the path is `-`.
 fn read_definition(file: &Path) -> Result<Map<String, Value>, CliError> {
     let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
     let refuse = |reason: &dyn std::fmt::Display| {

@@ -1,5 +1,4 @@
-//! Runs commands against a server with prepared answers, and checks exit codes, messages and
-//! requests.
+//! Runs CLI commands against a mock HTTP server and checks their exit codes, messages and requests.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -9,8 +8,8 @@ use clap::CommandFactory;
 
 use super::*;
 
-/// A server that gives these answers, one for each connection. Then it returns the first line and
-/// the body of each request.
+/// Starts a server that sends one canned response per connection. Its thread returns the request
+/// line and body of each request.
 fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, String)>>) {
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
@@ -47,7 +46,7 @@ fn server(answers: &'static [&'static str]) -> (String, JoinHandle<Vec<(String, 
     (url, handle)
 }
 
-/// Runs a command line; an error is its exit code and line.
+/// Runs a command line. On failure, returns the exit code and the error message.
 fn outcome(url: &str, words: &[&str]) -> Result<(), (u8, String)> {
     let words = ["kinfold", "--endpoint", url].into_iter().chain(words.iter().copied());
     let cli = Cli::try_parse_from(words).map_err(|error| {

@@ -1,4 +1,4 @@
-//! `kinfold transact`: several requests for items of strict tables, all done or none.
+//! `kinfold transact`: runs an atomic transaction on items in strict tables.
 
 use std::path::PathBuf;
 
@@ -18,13 +18,13 @@ Examples:
   echo '{\"put\":{\"table\":\"emails\",\"partition_key\":\"ada@example.com\",\"value\":\"ada\",
     \"if_none_match\":\"*\"}}' | kinfold transact -";
 
-/// Does several things at one moment, or none of them
+/// Run a transaction
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct TransactArgs {
-    /// The file with the requests; - reads standard input
+    /// File containing the requests, or - for standard input
     file: PathBuf,
-    /// How long the node may take over all of it, in milliseconds
+    /// Server-side timeout for the transaction, in milliseconds
     #[arg(long, value_name = "MS")]
     timeout_ms: Option<u64>,
 }

@@ -1,8 +1,7 @@
-//! Warns about environment variables that look like kinfold's but have no effect.
+//! Warns about unrecognized `KINFOLD_*` environment variables.
 //!
-//! Promises: a variable that begins with `KINFOLD_` and that no command reads is named in a
-//! warning, since it is most likely misspelt, and a node without its seeds founds a cluster of its
-//! own. Variables that Kubernetes sets for a service called `kinfold` are not named.
+//! Such a variable is probably misspelled, and a node that misses its seeds bootstraps a separate
+//! cluster. Variables that Kubernetes injects for a service called `kinfold` are ignored.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +11,7 @@ use super::{Cli, KEY_VARIABLE};
 
 const PREFIX: &str = "KINFOLD_";
 
-/// The variables that some command reads.
+/// Returns the names of all environment variables that any command reads.
 fn known() -> BTreeSet<String> {
     fn collect(command: &Command, known: &mut BTreeSet<String>) {
         let variables = command.get_arguments().filter_map(|argument| argument.get_env());
@@ -26,8 +25,8 @@ fn known() -> BTreeSet<String> {
     names
 }
 
-/// Whether Kubernetes sets this variable in the containers beside a service, see "Discovering
-/// services" in its manual.
+/// Returns whether this is a service discovery variable injected by Kubernetes (see "Discovering
+/// services" in its documentation).
 fn is_of_kubernetes(name: &str, value: &str) -> bool {
     name.contains("_SERVICE_HOST")
         || name.contains("_SERVICE_PORT")
@@ -52,7 +51,7 @@ fn warnings_of(variables: impl Iterator<Item = (String, String)>) -> Vec<String>
     unknown.map(warning).collect()
 }
 
-/// A warning for each variable of this process that no command reads.
+/// Returns a warning for each `KINFOLD_*` variable in the environment that no command reads.
 pub fn warnings() -> Vec<String> {
     let text = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     warnings_of(std::env::vars_os().map(|(name, value)| (text(name), text(value))))

@@ -1,19 +1,26 @@
-//! The catalog: tables, reconcilers and keys, as every node knows them.
+//! The catalog: the tables, reconcilers and access keys, replicated to every node.
 //!
-//! It is a set of versioned entries, of which gossip carries those that differ. Promises: merging
-//! is commutative and idempotent, and nodes that have heard of the same changes know the same; a
-//! deletion beats every change to the life that it ended; a name that is made again begins a new
-//! life, with another table id; two changes at once to different settings of a table both survive
-//! (`entry.rs`). Not promised: the same of reconcilers, where the upload with the higher version
-//! and then the greater digest becomes the current one, on every node. Nor that a table folds if it
-//! was pointed at a reconciler while another node deleted that reconciler: it shows its siblings
-//! with the reason, takes no values, and works again when either is set again.
+//! The catalog is a set of versioned entries, and gossip transfers the entries that differ.
 //!
-//! The catalog also says which releases may take part: [`Catalog::oldest`].
+//! Guarantees:
 //!
-//! `settings.rs` lists the settings of a table, with all that there is to say about each.
-//! `change.rs` says what operators change and when that is refused; `history.rs` remembers which
-//! module was made current, when, and on which node.
+//! - Merging is commutative and idempotent, so nodes that have received the same changes have the
+//!   same catalog.
+//! - A deletion wins over every change to the generation that it deleted. Recreating a name starts
+//!   a new generation with a new table id.
+//! - Concurrent changes to different settings of a table both survive; see [`CatalogEntry`].
+//!
+//! Not guaranteed:
+//!
+//! - Concurrent uploads to one reconciler do not both survive. On every node, the one with the
+//!   higher version, then the greater digest, becomes current.
+//! - A table can be assigned a reconciler that another node deletes concurrently. It then returns
+//!   its siblings with an explanation and rejects values, until the table or the reconciler is set
+//!   again.
+//!
+//! The catalog also records which releases may be members: [`Catalog::min_format_version`].
+//! [`settings`] defines the table settings, [`CatalogChange`] the changes that operators can
+//! request, and [`ReconcilerHistory`] the log of module deployments.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -58,26 +65,26 @@ pub use settings::{DEFAULT_MAX_ACTORS, TableDefinition};
 pub(crate) use table_entry::TableEntry;
 use table_entry::first_life;
 
-/// How many tables a catalog holds at most: it travels whole, and each is some
+/// Maximum number of tables. The catalog may be sent in one message, and each table takes a few
 /// hundred bytes.
 pub const MAX_TABLES: usize = 1024;
-/// The built-in reconciler whose result is always one of the values that it folds.
+/// Name of the built-in last-write-wins reconciler, whose result is always one of its inputs.
 const LAST_WRITE_WINS: &str = "lww";
-/// How many reconcilers a catalog holds at most, for the same reason.
+/// Maximum number of reconcilers, which bounds the size of catalog messages.
 pub const MAX_RECONCILERS: usize = 1024;
-/// How many digests of one reconciler are remembered for a rollback. A further one drops the oldest
-/// that is neither current, nor pinned by a table, nor built in.
+/// Number of module versions kept per reconciler for rollback. Adding another evicts the oldest
+/// that is not current, pinned by a table or built in.
 pub const MAX_MODULE_VERSIONS: usize = 64;
-/// How many other versions of a module a node tries for siblings that the current one does not
-/// accept: operators go back one or two versions, and each try costs one more fold.
+/// Number of other module versions to try when the current one rejects an item's siblings.
+/// Operators usually roll back one or two versions, and each attempt costs another merge.
 pub const MAX_OTHER_MODULES: usize = 3;
-/// The longest name of a table or reconciler, in bytes.
+/// Maximum length of a table or reconciler name, in bytes.
 pub const MAX_NAME_BYTES: usize = 128;
-/// How many earlier lives of a table's name the catalog knows as ended. Nodes forget the rows of an
-/// ended table at once.
+/// Number of earlier generations of a table name that the catalog reports as dropped. Nodes delete
+/// the rows of a dropped table promptly.
 const MAX_ENDED_LIVES: u64 = 64;
 
-/// How many replicas: a number, a majority of n, or all of n.
+/// A read or write quorum: a fixed count, a majority of N, or all N replicas.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum QuorumSize {
     Count(u32),
@@ -86,7 +93,8 @@ pub enum QuorumSize {
 }
 
 impl QuorumSize {
-    /// The number of replicas in a table with this `n`; none when it is 0 or more than `n`.
+    /// Returns the quorum for a table with `n` replicas, or `None` if a fixed count is 0 or exceeds
+    /// `n`.
     pub fn resolve(self, n: u32) -> Option<u32> {
         match self {
             QuorumSize::Count(count) => (1..=n).contains(&count).then_some(count),
@@ -96,37 +104,36 @@ impl QuorumSize {
     }
 }
 
-/// A value, with what decides between two of them.
+/// A versioned register: a value with the metadata that resolves concurrent updates.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Register<T> {
-    /// The number of this life of the name, from 1.
+    /// Starts at 1 and increases each time the name is recreated after a deletion.
     pub generation: u64,
-    /// The number of this change in this life. 0 is the initial proposal of a config file: it
-    /// yields to every change that an operator made.
+    /// Change counter within the generation. 0 is a config file's initial proposal, which loses to
+    /// any change by an operator.
     pub version: u64,
-    /// None: deleted.
+    /// The value, or `None` if it was deleted.
     pub value: Option<T>,
 }
 
 impl<T: Serialize> Register<T> {
-    /// The order that decides between two registers: the later life wins, then a deletion, then the
-    /// later change, then the greater digest, which is an arbitrary choice that is the same on all
-    /// nodes.
+    /// Returns the sort key for resolving conflicts: the higher generation wins, then a deletion,
+    /// then the higher version, and finally the greater digest as a deterministic tie-breaker.
     fn rank(&self) -> (u64, bool, u64, [u8; 32]) {
-        // The digest covers the oldest format, because all releases must come to the same result.
+        // Hash the oldest encoding, so that all releases pick the same winner.
         let bytes = format::encode(&self.value, format::FIRST).unwrap_or_default();
         (self.generation, self.value.is_none(), self.version, Digest::of(&bytes).0)
     }
 }
 
-/// Tables, reconcilers and keys by name. `format/catalog.rs` describes the stored form.
+/// The cluster's tables, reconcilers and access keys. The `format` module defines the encoding.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Catalog {
-    /// See [`Catalog::oldest`].
+    /// The minimum format version required of members; see [`Catalog::min_format_version`].
     pub(crate) oldest: u32,
     pub(crate) tables: BTreeMap<Arc<str>, TableEntry>,
     pub(crate) reconcilers: BTreeMap<Arc<str>, Register<ReconcilerDefinition>>,
-    /// The changes of the reconcilers.
+    /// The upload and rollback history of each reconciler.
     pub(crate) histories: BTreeMap<Arc<str>, History>,
     /// The access keys.
     pub(crate) keys: Keys,
@@ -144,32 +151,34 @@ impl Default for Catalog {
     }
 }
 
-/// A table as requests use it: its definition, with the reconciler looked up.
+/// A table as requests use it: its definition, with the reconciler resolved to a module.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Table {
     pub id: TableId,
     pub name: Arc<str>,
     pub definition: TableDefinition,
-    /// The module that folds the table's siblings, if it has one.
+    /// The module that merges the table's siblings, if any.
     pub module: Option<ModuleInfo>,
-    /// Other versions of that module, at most [`MAX_OTHER_MODULES`], those that were current last
-    /// first. They may accept siblings that the module does not.
+    /// Up to [`MAX_FALLBACK_MODULES`] other versions of the module, most recently current first.
+    /// They may accept siblings that the current version rejects.
     pub other_modules: Arc<[Digest]>,
-    /// Whether the reconciler that the table names was deleted.
+    /// Whether the table refers to a reconciler that was deleted.
     pub is_orphaned: bool,
-    /// None if it has never had a history or an index.
+    /// The table versions that created its indexes and enabled its change history. `None` if it
+    /// never had either.
     pub births: Option<Births>,
 }
 
 impl Table {
-    /// The limits that a write obeys. An unlawful module never folds what is stored, only what is
-    /// read.
+    /// Returns the sibling limits for writes. A module that violates the merge laws merges only on
+    /// read, never the stored siblings.
     pub fn limits(&self) -> SiblingLimits {
         let fold_above = self.module.as_ref().and_then(|module| {
             let unlawful = matches!(module.lawfulness, Lawfulness::Unlawful { .. });
             let default = if module.folds_eagerly() { 1 } else { 16 };
             let fold_above = self.definition.fold_above.unwrap_or(default);
-            // A write that may be folded is never refused because of the number of siblings.
+            // Cap the merge threshold, so that a write that can be merged is never rejected for too
+            // many siblings.
             (!unlawful).then(|| fold_above.min(self.definition.max_siblings) as usize)
         });
         SiblingLimits {
@@ -179,21 +188,22 @@ impl Table {
         }
     }
 
-    /// Whether the version that was written last is the item's value, and all others are dropped.
+    /// Returns whether the table uses the built-in last-write-wins reconciler.
     pub fn last_write_wins(&self) -> bool {
         let is_built_in = self.module.as_ref().is_some_and(|module| module.built_in);
         is_built_in && self.definition.reconciler.as_deref() == Some(LAST_WRITE_WINS)
     }
 
-    /// Whether the item has ended by this time, so that clients do not get it.
+    /// Returns whether the item has expired at `now_us` and is therefore hidden from clients.
     pub fn has_ended(&self, set: &SiblingSet, now_us: u64) -> bool {
-        // A single version ends at the same time whatever the reconciler.
+        // The reconciler affects the expiry time only if there are several siblings.
         let is_decided = set.len() > 1 && self.last_write_wins();
         let ends_us = is_decided.then(|| set.ends().at_us(true)).flatten();
         set.has_ended(now_us) || ends_us.is_some_and(|ends_us| ends_us <= now_us)
     }
 
-    /// Whether clients send operations instead of values.
+    /// Returns whether the table's module is a data type, so that clients send operations instead
+    /// of values.
     pub fn is_data_type(&self) -> bool {
         self.module.as_ref().is_some_and(|module| module.kind.takes_operations())
     }
@@ -214,7 +224,8 @@ fn merge<T: Serialize + Clone + PartialEq>(
     changed
 }
 
-/// Sets a value: a new life for a deleted or unknown name, otherwise the next version.
+/// Sets a register. Starts a new generation if the name is deleted or unknown, and otherwise
+/// increments the version.
 fn set<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T) {
     let (generation, version) = match registers.get(name) {
         None => (1, 1),
@@ -224,7 +235,7 @@ fn set<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str, value: T)
     registers.insert(name.into(), Register { generation, version, value: Some(value) });
 }
 
-/// Ends a life. Returns whether there was one.
+/// Marks a register as deleted. Returns false if it had no value.
 fn delete<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str) -> bool {
     match registers.get_mut(name) {
         Some(register) if register.value.is_some() => {
@@ -237,7 +248,7 @@ fn delete<T>(registers: &mut BTreeMap<Arc<str>, Register<T>>, name: &str) -> boo
 }
 
 impl Catalog {
-    /// Takes over what the other catalog knows better. Returns whether anything changed.
+    /// Merges `other` into this catalog. Returns whether anything changed.
     pub fn merge(&mut self, other: &Catalog) -> bool {
         let mut tables = false;
         for (name, theirs) in &other.tables {
@@ -256,39 +267,39 @@ impl Catalog {
         tables || reconcilers || histories || keys || raised
     }
 
-    /// The oldest format version that a member must know to take part. It rises with the first use
-    /// of something that older releases do not know, and never falls.
+    /// Returns the minimum format version that a member must support. It rises when a feature
+    /// unknown to older releases is first used, and never falls.
     pub fn oldest(&self) -> u32 {
         self.oldest
     }
 
-    /// Something is used that exists since this format version. Returns whether that excludes a
-    /// release that could take part before.
+    /// Raises the minimum format version to at least `format_version`. Returns whether it
+    /// increased.
     fn raise(&mut self, since: u32) -> bool {
         let before = self.oldest;
         self.oldest = before.max(since);
         self.oldest != before
     }
 
-    /// The definition of a table that exists.
+    /// Returns a table's definition, or `None` if the table does not exist.
     pub fn table(&self, name: &str) -> Option<&TableDefinition> {
         self.tables.get(name)?.definition()
     }
 
-    /// Whether an operator or a config file has set this setting of a table.
+    /// Returns whether an operator or a config file has set `setting` on `table`.
     pub fn is_decided(&self, table: &str, setting: &str) -> bool {
         let entry = self.tables.get(table).map(TableEntry::entry);
         let settings = entry.and_then(|entry| entry.settings.as_ref());
         settings.is_some_and(|settings| settings.contains_key(setting))
     }
 
-    /// Whether there are strict tables. A cluster with some never gives itself up for another one:
-    /// what it has told clients has to stay true.
+    /// Returns whether any strict table exists. A cluster with strict tables never dissolves to
+    /// join another cluster, because its acknowledged results must stay valid.
     pub fn has_strict(&self) -> bool {
         self.tables().any(|(_, definition)| definition.is_strict())
     }
 
-    /// Whether a table that is being restored is the first one of its name.
+    /// Returns whether a table that is being restored is the first generation of its name.
     pub fn is_first_of_its_name(&self, table: &str) -> bool {
         self.tables.get(table).is_some_and(|table| {
             let definition = table.definition();
@@ -296,19 +307,19 @@ impl Catalog {
         })
     }
 
-    /// Whether there was a table of this name, and is none.
+    /// Returns whether a table of this name was dropped and not recreated.
     pub fn is_deleted(&self, table: &str) -> bool {
         let entry = self.tables.get(table);
         entry.is_some_and(|entry| entry.definition().is_none())
     }
 
-    /// The number of the present or last life of a table's name; 0 if there never was such a table.
+    /// Returns the current or last generation of a table name, or 0 if it never existed.
     pub fn life(&self, table: &str) -> u64 {
         let entry = self.tables.get(table);
         entry.map_or(0, |table| table.entry().generation)
     }
 
-    /// The number of the life that begins if a table of this name is made now.
+    /// Returns the generation that a table of this name would get if it were created now.
     pub fn next_life(&self, table: &str, definition: &TableDefinition) -> u64 {
         match self.life(table) {
             0 => first_life(definition),
@@ -316,8 +327,8 @@ impl Catalog {
         }
     }
 
-    /// Takes over what others have decided about a name, unless this catalog knows as much: the table
-    /// has this definition in this life, or was deleted.
+    /// Adopts a table generation that was decided elsewhere, unless this catalog already has it or
+    /// a later one. A `definition` of `None` means that the table was dropped.
     pub fn learn_table(&mut self, name: &str, life: u64, definition: Option<TableDefinition>) {
         if life > self.life(name) {
             self.raise(definition.as_ref().map_or(0, TableDefinition::since));
@@ -326,33 +337,33 @@ impl Catalog {
         }
     }
 
-    /// The names of all tables that exist or were deleted.
+    /// Returns the names of all tables, including dropped ones.
     pub fn names(&self) -> impl Iterator<Item = &Arc<str>> {
         self.tables.keys()
     }
 
-    /// The definition of a reconciler that exists.
+    /// Returns a reconciler's definition, or `None` if it does not exist.
     pub fn reconciler(&self, name: &str) -> Option<&ReconcilerDefinition> {
         self.reconcilers.get(name)?.value.as_ref()
     }
 
-    /// The tables that exist, by name.
+    /// Returns the existing tables in name order.
     pub fn tables(&self) -> impl Iterator<Item = (&Arc<str>, &TableDefinition)> {
         self.tables.iter().filter_map(|(name, entry)| Some((name, entry.definition()?)))
     }
 
-    /// The reconcilers that exist, by name.
+    /// Returns the existing reconcilers in name order.
     pub fn reconcilers(&self) -> impl Iterator<Item = (&Arc<str>, &ReconcilerDefinition)> {
         self.reconcilers.iter().filter_map(|(name, entry)| Some((name, entry.value.as_ref()?)))
     }
 
-    /// Makes or changes a table. Its differences count as the latest change.
+    /// Creates or updates a table. The settings that differ get a new version.
     pub fn set_table(&mut self, name: &str, definition: TableDefinition) {
         self.change_table(name, None, definition);
     }
 
-    /// Changes the settings in which the definition differs from the one that the caller had
-    /// `seen`. What other nodes have changed since stays.
+    /// Updates the settings in which `definition` differs from `base`, the definition that the
+    /// caller had read. Concurrent changes to other settings are preserved.
     pub fn change_table(
         &mut self,
         name: &str,
@@ -369,8 +380,8 @@ impl Catalog {
         }
     }
 
-    /// Makes a table that a config file names for the first time. It yields to everything that
-    /// other nodes know of that name.
+    /// Creates a table declared in a config file, if its name is unknown. The entry has version 0,
+    /// so it loses to any change made on another node.
     pub fn propose_table(&mut self, name: &str, definition: TableDefinition) {
         if !self.tables.contains_key(name) {
             self.raise_for(&definition);
@@ -379,18 +390,19 @@ impl Catalog {
         }
     }
 
-    /// Ends a table's life. Returns whether it had one.
+    /// Drops a table. Returns false if it did not exist.
     pub fn delete_table(&mut self, name: &str) -> bool {
         self.tables.get_mut(name).is_some_and(TableEntry::delete)
     }
 
-    /// Makes a digest the current one of a reconciler, and adds it to those that the reconciler
-    /// had. Returns false when there is no room for it, because tables pin all the others.
+    /// Adds a module version to a reconciler and makes it current. Returns false if the version
+    /// limit is reached and tables pin all other versions.
     pub fn set_reconciler(&mut self, name: &str, module: ModuleInfo) -> bool {
         self.add_module(name, module, None)
     }
 
-    /// The same, but the reconciler keeps its current digest, if it has one.
+    /// Adds a module version to a reconciler. The current version becomes `keep_current` if given,
+    /// and otherwise the new one. Returns false if no old version can be evicted to fit it.
     pub(super) fn add_module(
         &mut self,
         name: &str,
@@ -402,7 +414,7 @@ impl Catalog {
         let current = stays.unwrap_or(added);
         let known = modules.iter().position(|known| known.digest == added);
         match known.map(|place| modules.remove(place)) {
-            // A built-in module stays known as built in, even if a client uploads it again.
+            // A built-in module stays marked as built in, even if a client uploads the same bytes.
             Some(known) if known.lawfulness == Lawfulness::BuiltIn => modules.push(known),
             _ => modules.push(module),
         }
@@ -424,27 +436,27 @@ impl Catalog {
         true
     }
 
-    /// Ends a reconciler's life. Returns whether it had one.
+    /// Deletes a reconciler. Returns false if it did not exist.
     pub fn delete_reconciler(&mut self, name: &str) -> bool {
         delete(&mut self.reconcilers, name)
     }
 
-    /// Whether a table is pinned to this digest of the reconciler, whatever the current one is.
+    /// Returns whether any table pins this version of the reconciler.
     fn is_pinned(&self, name: &str, digest: Digest) -> bool {
         self.tables().any(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest == Some(digest)
         })
     }
 
-    /// The tables that name a reconciler.
+    /// Returns the names of the tables that use `reconciler`.
     pub fn tables_of(&self, reconciler: &str) -> impl Iterator<Item = &Arc<str>> {
         self.tables()
             .filter(move |(_, table)| table.reconciler.as_deref() == Some(reconciler))
             .map(|(name, _)| name)
     }
 
-    /// Adds a reconciler that is compiled into the server, as a proposal that yields to every
-    /// upload under its name. An uploaded one that was deleted leaves the name free.
+    /// Registers a built-in reconciler with version 0, so that any upload under the same name wins.
+    /// Does nothing if the name is in use; a deleted name is reused.
     pub fn propose_reconciler(&mut self, name: &str, module: ModuleInfo) {
         let definition = ReconcilerDefinition { current: module.digest, modules: vec![module] };
         let known = self.reconcilers.get(name);
@@ -459,8 +471,8 @@ impl Catalog {
         self.reconcilers.insert(name.into(), proposal);
     }
 
-    /// Makes an older digest of a reconciler its current one again. Returns
-    /// whether the reconciler has that digest.
+    /// Makes an earlier module version current again. Returns false if the reconciler has no such
+    /// version.
     pub fn roll_back_reconciler(&mut self, name: &str, digest: Digest) -> bool {
         let Some(definition) = self.reconciler(name) else {
             return false;
@@ -473,8 +485,8 @@ impl Catalog {
         true
     }
 
-    /// The ids of deleted tables, including earlier lives of names that are in use again: for each
-    /// name the last `MAX_ENDED_LIVES`.
+    /// Returns the ids of dropped tables, including earlier generations of recreated names, up to
+    /// `MAX_DROPPED_GENERATIONS` per name.
     pub fn ended_tables(&self) -> impl Iterator<Item = TableId> + '_ {
         self.tables.iter().flat_map(|(name, entry)| {
             let lives = entry.entry().generation + u64::from(entry.definition().is_none());
@@ -483,7 +495,7 @@ impl Catalog {
         })
     }
 
-    /// Every table with its id and module, as requests use them.
+    /// Resolves every existing table to its id and module, for use by requests.
     pub fn resolve(&self) -> BTreeMap<Arc<str>, Arc<Table>> {
         let mut resolved = BTreeMap::new();
         for (name, entry) in &self.tables {
@@ -513,7 +525,8 @@ impl Catalog {
         resolved
     }
 
-    /// Other versions of a reconciler's module that are of the same kind.
+    /// Returns other versions of the reconciler that have the same kind as `module`, most recently
+    /// current first.
     fn others(&self, reconciler: &str, module: &ModuleInfo) -> Vec<Digest> {
         let Some(known) = self.reconciler(reconciler) else {
             return Vec::new();
@@ -531,7 +544,7 @@ impl Catalog {
         others
     }
 
-    /// Every digest that a reconciler has or had, whose module is worth keeping.
+    /// Returns the digests of all module versions that the catalog references and nodes must keep.
     pub fn digests(&self) -> Vec<Digest> {
         let mut digests: Vec<Digest> = self
             .reconcilers()

@@ -1,71 +1,72 @@
-//! Failure detection: which peers this node believes to be alive. It does not tell other nodes.
+//! The failure detector: this node's local view of which peers are up. The view is not gossiped.
 //!
-//! Promises: a peer that refuses requests is down once it refuses a probe as well; a peer that
-//! leaves requests unanswered is down when it answered no probe for some seconds; a peer that falls
-//! silent is down when its silence is too improbable for its own past (phi over 8); a peer that is
-//! down gets a probe at least once a second, and is up again as soon as this node hears anything
-//! from it. A peer's pause of three seconds, or any pause of this node itself, does not make a peer
-//! count as down.
+//! Guarantees:
 //!
-//! Does not promise to be right: a node that counts as up may have just crashed, and one that
-//! counts as down may serve others. If other members report a sign of life of a peer, the peer is
-//! alive, but this node may not reach it: such a report never makes the peer count as up.
+//! - After a failed request, a peer is marked down if a probe also fails.
+//! - After a request timeout, a peer is marked down if it responds to no probe for a few seconds.
+//! - A silent peer is marked down when phi, computed from its heartbeat history, exceeds 8.
+//! - A down peer is probed at least once a second, and is marked up by any message from it.
+//! - Neither a three-second gap in a peer's heartbeats nor any pause of this node marks a peer
+//!   down.
 //!
-//! Hayashibara, Défago, Yared and Katayama, *The φ accrual failure detector* (SRDS 2004), with the
-//! allowance for pauses that Akka and Cassandra added.
+//! The detector can be wrong: a peer marked up may have just crashed, and one marked down may be
+//! serving other nodes. A heartbeat relayed by another member never marks a peer up, because this
+//! node may still be unable to reach it.
+//!
+//! Based on Hayashibara, Défago, Yared and Katayama, *The φ accrual failure detector* (SRDS 2004),
+//! with the pause tolerance that Akka and Cassandra added.
 
 use std::collections::{BTreeMap, VecDeque};
 
 use super::id::NodeId;
 
-/// The longest accepted silence has phi 8: one wrong verdict in 10^8 arrivals if they are normally
-/// distributed. This constant says how many standard deviations beyond the mean that is: the
-/// quantile of the normal distribution for 1 − 10^−8. Comparing a silence with it is the same as
-/// comparing phi with its threshold, without a logarithm whose last bit differs between C
-/// libraries.
+/// The threshold phi = 8 (one false positive in 10^8 normally distributed arrivals), expressed in
+/// standard deviations above the mean: the normal quantile of 1 − 10^−8. Comparing against this
+/// value avoids a logarithm, whose last bit differs between C libraries.
 const PHI_THRESHOLD_DEVIATIONS: f64 = 5.612;
-/// How many intervals of a peer's past the detector keeps: enough for a mean, and few enough to
-/// follow a network that changes within minutes.
+/// Number of heartbeat intervals kept per peer: enough for a stable mean, and few enough to adapt
+/// to network changes within minutes.
 pub const WINDOW: usize = 64;
-/// A silence of this length is always accepted: garbage collection, a slow disk, or a virtual
-/// machine that is moved can cause it. This is Akka's default.
+/// A heartbeat gap of this length is always tolerated, since garbage collection, a slow disk or a
+/// VM migration can cause it. This is Akka's default.
 pub const FORGIVEN_PAUSE_MS: u64 = 3_000;
-/// The least deviation that is assumed: regular arrivals in the past do not guarantee regular ones
-/// in the future.
+/// Lower bound on the standard deviation of heartbeat intervals, so that very regular past arrivals
+/// do not make the detector oversensitive.
 const MIN_DEVIATION_MS: f64 = 100.0;
-/// A longer interval is a gap that says little about the peer's rhythm, so it counts as this long.
+/// Heartbeat intervals are capped at this value, because a longer gap is an outage and not a useful
+/// sample.
 const MAX_INTERVAL_MS: u64 = 10_000;
-/// If two ticks are further apart than this, this node itself slept.
+/// A gap between ticks longer than this means that this process was paused.
 const OWN_PAUSE_MS: u64 = 1_000;
-/// How long a probe may go unanswered before the next one goes out.
+/// Time to wait for a probe response before sending the next probe.
 pub const PROBE_TIMEOUT_MS: u64 = 500;
-/// How long a peer that left a request unanswered may leave probes unanswered. This is longer than
-/// the usual pauses of a process, so that a pause of two seconds does not make a peer count as
-/// down, however many requests it delays. Other replicas stand in for the peer meanwhile.
+/// How long a suspected peer may ignore probes before it is marked down. This exceeds typical
+/// process pauses, so a two-second pause never marks a peer down, however many requests time out.
+/// Other replicas cover for the peer in the meantime.
 pub const SUSPECTED_FOR_MS: u64 = 2_500;
-/// The first recovery probe goes out after this time, and each further one after twice the time
-/// before, up to `PROBE_LONGEST_MS`.
+/// Initial delay between probes of a down peer. It doubles after each probe, up to
+/// `MAX_PROBE_BACKOFF_MS`.
 pub const PROBE_SHORTEST_MS: u64 = 100;
-/// So this node notices within a second that a peer is back, at the cost of one small message a
-/// second.
+/// Maximum delay between probes of a down peer: recovery is detected within a second, for one small
+/// message per second.
 pub const PROBE_LONGEST_MS: u64 = 1_000;
 
-/// A change in what this node believes about a peer.
+/// A change in a peer's liveness as seen by this node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Liveness {
-    /// The peer was heard for the first time, or again: work that waits for it may begin.
+    /// A message arrived from a new or down peer. Work that was waiting for the peer can start.
     CameUp(NodeId),
-    /// The peer is down: send it no requests.
+    /// The peer was marked down and should receive no requests.
     WentDown(NodeId),
 }
 
-/// What this node believes about its peers.
+/// A phi accrual failure detector with active probing.
 #[derive(Debug)]
 pub struct Detector {
-    /// The interval that is assumed for a peer without a past.
+    /// The heartbeat interval assumed for a peer without samples.
     expected_interval_ms: u64,
     peers: BTreeMap<NodeId, Peer>,
-    /// At most two per peer between two calls of `events`: see `push`.
+    /// Liveness events not yet taken. `push_event` keeps only the latest per peer.
     events: Vec<Liveness>,
     ticked_ms: Option<u64>,
 }
@@ -73,20 +74,21 @@ pub struct Detector {
 #[derive(Debug)]
 struct Peer {
     state: Health,
-    /// Whether anything came from the peer itself since this process began.
+    /// Whether a message has arrived directly from the peer since this process started.
     heard: bool,
-    /// The last sign of life, from the peer itself or reported by another member.
+    /// Time of the last message from the peer, or of its last heartbeat relayed by another member.
     sign_ms: u64,
-    /// The last heartbeat.
+    /// Arrival time of the last heartbeat. `None` after a gap that must not be sampled.
     heartbeat_ms: Option<u64>,
-    /// The last intervals between heartbeats.
+    /// Sliding window of recent heartbeat intervals.
     intervals_ms: VecDeque<u64>,
 }
 
 #[derive(Clone, Copy, Debug)]
 enum Health {
     Up,
-    /// A request failed, and probes decide. These are the times of the first and the last probe.
+    /// A request failed, and the peer is being probed. Holds the times of the first and latest
+    /// probes.
     Suspect {
         probes_ms: Option<(u64, u64)>,
     },
@@ -107,7 +109,7 @@ impl Peer {
         }
     }
 
-    /// The longest silence that is accepted: where phi reaches its threshold.
+    /// Returns the length of silence at which phi reaches its threshold.
     fn longest_silence_ms(&self, expected_interval_ms: u64) -> u64 {
         let (mean, variance) = if self.intervals_ms.is_empty() {
             (expected_interval_ms as f64, 0.0)
@@ -118,15 +120,15 @@ impl Peer {
             let squares: f64 = self.intervals_ms.iter().map(spread).sum();
             (mean, squares / count)
         };
-        // At least a quarter of the mean: peers choose their partners at random, so a few arrivals
-        // say little about the rhythm.
+        // Use a deviation of at least a quarter of the mean: gossip partners are random, so a few
+        // samples underestimate the variance.
         let deviation = variance.sqrt().max(MIN_DEVIATION_MS).max(mean / 4.0);
         FORGIVEN_PAUSE_MS + (mean + PHI_THRESHOLD_DEVIATIONS * deviation) as u64
     }
 }
 
 impl Detector {
-    /// A detector for peers whose heartbeats arrive about this often.
+    /// Creates a detector that expects a heartbeat about every `expected_interval_ms`.
     pub fn new(expected_interval_ms: u64) -> Self {
         Detector {
             expected_interval_ms,
@@ -136,12 +138,13 @@ impl Detector {
         }
     }
 
-    /// Adds a member from this node's memory. It counts as up, and its silence begins at this time.
+    /// Starts tracking a member from the persisted member list. It counts as up and as last seen at
+    /// `now_ms`.
     pub fn expect(&mut self, peer: NodeId, now_ms: u64) {
         self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
     }
 
-    /// Something came from the peer itself: it is up.
+    /// Marks a peer as up, because a message arrived directly from it.
     pub fn on_heard(&mut self, peer: NodeId, now_ms: u64) {
         let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
         known.sign_ms = known.sign_ms.max(now_ms);
@@ -153,8 +156,8 @@ impl Detector {
         }
     }
 
-    /// The peer's heartbeat advanced, as the peer or another member reports. An unknown peer counts
-    /// as up: the first request will show whether it is.
+    /// Records that a peer's heartbeat advanced, as reported directly or through gossip. An unknown
+    /// peer starts as up; the first request to it will verify that.
     pub fn on_heartbeat(&mut self, peer: NodeId, now_ms: u64) {
         let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
         known.sign_ms = known.sign_ms.max(now_ms);
@@ -167,9 +170,9 @@ impl Detector {
         }
     }
 
-    /// A request to the peer certainly failed: it was not delivered, or the connection broke. (A
-    /// full queue is no failure of the peer.) The first failure causes a probe; a failure after the
-    /// probe makes the peer count as down.
+    /// Records that a request was undeliverable or the connection broke. The first failure triggers
+    /// a probe, and a failure after the probe marks the peer down. A full local send queue is not a
+    /// peer failure.
     pub fn on_failure(&mut self, peer: NodeId, now_ms: u64) {
         let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
         match known.state {
@@ -179,8 +182,8 @@ impl Detector {
         }
     }
 
-    /// A request to the peer went unanswered. That only causes probes, however many requests there
-    /// are: when a process pauses, all requests that are under way time out at the same moment.
+    /// Records a request timeout. Timeouts only trigger probes, however many there are, because one
+    /// process pause times out all requests in flight together.
     pub fn on_timeout(&mut self, peer: NodeId, now_ms: u64) {
         let known = self.peers.entry(peer).or_insert_with(|| Peer::new(now_ms));
         if matches!(known.state, Health::Up) {
@@ -188,14 +191,14 @@ impl Detector {
         }
     }
 
-    /// Whether requests should go to the peer. An unknown peer counts as up.
+    /// Returns whether requests should be sent to the peer. An unknown peer counts as up.
     pub fn is_up(&self, peer: NodeId) -> bool {
         let state = self.peers.get(&peer).map(|known| known.state);
         !matches!(state, Some(Health::Down { .. }))
     }
 
-    /// Whether the peer has left probes unanswered for a while. It may only be slow, and counts as
-    /// up, but a part that can ask another node should do so.
+    /// Returns whether the peer is down or has let a probe time out. It may only be slow and still
+    /// count as up, but callers with a choice should prefer another node.
     pub fn is_silent(&self, peer: NodeId, now_ms: u64) -> bool {
         match self.peers.get(&peer).map(|known| known.state) {
             Some(Health::Suspect { probes_ms }) => {
@@ -206,23 +209,23 @@ impl Detector {
         }
     }
 
-    /// Whether any peer was heard since this process began.
+    /// Returns whether a message has arrived from any peer since this process started.
     pub fn has_heard(&self) -> bool {
         self.peers.values().any(|peer| peer.heard)
     }
 
-    /// When there was last a sign of life from any peer; none where there is no peer.
+    /// Returns the latest time at which any peer was seen alive, or `None` if there are no peers.
     pub fn last_sign_ms(&self) -> Option<u64> {
         self.peers.values().map(|peer| peer.sign_ms).max()
     }
 
-    /// Decides about silences and unanswered probes. Call it every few dozen milliseconds.
+    /// Marks peers down after too long a silence or suspicion. Call every few tens of milliseconds.
     pub fn tick(&mut self, now_ms: u64) {
         let slept_ms = now_ms.saturating_sub(self.ticked_ms.unwrap_or(now_ms));
         self.ticked_ms = Some(now_ms);
         if slept_ms > OWN_PAUSE_MS {
-            // Messages that peers sent meanwhile wait in a buffer: this node was silent, not the
-            // peers.
+            // This process was paused, and the peers' messages may still be buffered, so do not
+            // count the gap against them.
             for peer in self.peers.values_mut() {
                 peer.sign_ms += slept_ms;
                 peer.heartbeat_ms = None;
@@ -237,7 +240,7 @@ impl Detector {
             .iter()
             .filter(|(_, peer)| match peer.state {
                 Health::Up => {
-                    // The peer's past matters only for longer silences.
+                    // Compute the phi threshold only if the silence exceeds the acceptable pause.
                     let silence_ms = now_ms.saturating_sub(peer.sign_ms);
                     silence_ms > FORGIVEN_PAUSE_MS
                         && silence_ms > peer.longest_silence_ms(expected_ms)
@@ -252,8 +255,8 @@ impl Detector {
         lost.into_iter().for_each(|node| self.take_down(node, now_ms));
     }
 
-    /// The peers that should get a probe at this time; any answer makes them count as up. The
-    /// detector assumes that the caller sends the probes.
+    /// Returns the peers to probe now, and assumes that the caller sends the probes. Any response
+    /// marks a peer up.
     pub fn due_probes(&mut self, now_ms: u64) -> Vec<NodeId> {
         let mut due = Vec::new();
         for (&node, peer) in &mut self.peers {
@@ -277,12 +280,12 @@ impl Detector {
         due
     }
 
-    /// What changed since the last call, in order.
+    /// Returns the liveness events since the last call, in order.
     pub fn events(&mut self) -> Vec<Liveness> {
         std::mem::take(&mut self.events)
     }
 
-    /// The peer is not a member any more.
+    /// Stops tracking a peer that is no longer a member.
     pub fn forget(&mut self, peer: NodeId) {
         self.peers.remove(&peer);
     }
@@ -290,14 +293,14 @@ impl Detector {
     fn take_down(&mut self, peer: NodeId, now_ms: u64) {
         if let Some(known) = self.peers.get_mut(&peer) {
             known.state = Health::Down { next_probe_ms: now_ms, backoff_ms: PROBE_SHORTEST_MS };
-            // The gap that follows says nothing about the peer's rhythm.
+            // Do not sample the outage as a heartbeat interval.
             known.heartbeat_ms = None;
             self.push(Liveness::WentDown(peer));
         }
     }
 
-    /// Keeps only the last event of each peer, so that there are never more events than peers if no
-    /// part takes them.
+    /// Queues an event, replacing any earlier one for the same peer. This bounds the queue even if
+    /// it is never drained.
     fn push(&mut self, event: Liveness) {
         let node_of = |event: &Liveness| match *event {
             Liveness::CameUp(node) | Liveness::WentDown(node) => node,
@@ -314,7 +317,8 @@ mod tests {
 
     const PEER: NodeId = NodeId(7);
 
-    /// Ticks every 50 ms, with a heartbeat every second up to `until_ms`.
+    /// Returns a detector that was ticked every 50 ms and got a heartbeat every second until
+    /// `until_ms`.
     fn beating(until_ms: u64) -> Detector {
         let mut detector = Detector::new(1_000);
         for now_ms in (0..=until_ms).step_by(50) {
@@ -328,7 +332,8 @@ mod tests {
         detector
     }
 
-    /// The first tick at which the peer counts as down, if it is before `until_ms`.
+    /// Ticks the detector and returns when the peer was marked down, or `None` if it is still up at
+    /// `until_ms`.
     fn falls(detector: &mut Detector, from_ms: u64, until_ms: u64) -> Option<u64> {
         (from_ms..until_ms).step_by(50).find(|&now_ms| {
             detector.tick(now_ms);
@@ -344,7 +349,7 @@ mod tests {
         let down_ms = falls(&mut detector, 62_900, 90_000).expect("silence is noticed");
         assert!((64_000..67_000).contains(&down_ms), "{down_ms}");
         assert_eq!(detector.events(), [Liveness::WentDown(PEER)]);
-        // A report about the peer does not make it count as up; a message from it does, once.
+        // A relayed heartbeat does not mark the peer up. Direct messages do, and emit one event.
         detector.on_heartbeat(PEER, 70_000);
         assert!(!detector.is_up(PEER));
         detector.on_heard(PEER, 70_000);
@@ -389,8 +394,7 @@ mod tests {
         assert_eq!(falls(&mut detector, 2_000, 6_000), Some(4_500));
     }
 
-    /// A process pauses for two seconds, and hundreds of requests to it time out. It counts as up
-    /// again when the pause ends.
+    /// A peer pauses for two seconds and many requests to it time out, but it is never marked down.
     #[test]
     fn requests_that_a_pause_makes_late_take_nobody_down() {
         let mut detector = beating(1_000);

@@ -1,22 +1,25 @@
-//! Layout: which nodes hold which partition.
+//! The layout: the assignment of partitions to nodes.
 //!
-//! Promises: each partition has `replicas` distinct holders (every node, if there are fewer), in
-//! distinct zones while there are enough, otherwise spread over the zones as evenly as they allow.
-//! Each node holds its fair share: weights water-filled, no node over Q replicas, no zone over Q
-//! while zones suffice, rounded up or down to whole partitions. The next layout is a pure function
-//! of the present one and the members, and moves close to the least that any layout with these
-//! promises would move (`Layout::next` says how that is measured).
+//! Guarantees:
 //!
-//! Invariants: a `Layout` is always valid, wherever its bytes came from: decoding checks them. Its
-//! nodes ascend and each holds something. Holders are listed in the order of preference, and first
-//! places are even: a node is first for `1/replicas` of the partitions that it holds, to one
-//! partition.
+//! - Each partition is on `replicas` distinct nodes, or on all nodes if there are fewer. Its
+//!   replicas are in distinct zones if there are enough, and otherwise spread over the zones as
+//!   evenly as possible.
+//! - Each node holds its weighted fair share, rounded up or down to whole partitions. Shares are
+//!   computed by water-filling: with Q partitions, no node holds more than Q replicas, nor does any
+//!   zone if there are enough zones.
+//! - The next layout is a pure function of the current layout and the members, and moves close to
+//!   the minimum number of replicas (see `Layout::next`).
 //!
-//! A layout does not know which nodes are alive, which have synced which version, or which one
-//! proposes the next: `membership` does. It does not name stand-ins; `preference` does.
+//! Invariants: a `Layout` is always valid, because decoding validates it. Its nodes are sorted, and
+//! each holds at least one replica. A partition's holders are in preference order, and each node is
+//! first for `1/replicas` of its partitions, to within one.
 //!
-//! Dynamo (SOSP 2007), section 6.2, strategy 3: equal partitions, whose placement is separate from
-//! the partitioning.
+//! Liveness, sync progress and the choice of proposer belong to `membership`, and fallback nodes to
+//! `preference`.
+//!
+//! This is strategy 3 in section 6.2 of the Dynamo paper (SOSP 2007): equal-sized partitions, with
+//! placement decoupled from partitioning.
 
 use std::error::Error;
 use std::fmt;
@@ -36,49 +39,49 @@ mod shares;
 #[cfg(test)]
 mod tests;
 
-/// The most partitions that a ring may be cut into.
+/// Maximum number of partitions in the ring.
 pub const MAX_PARTITIONS: u32 = 1 << 16;
-/// The most replicas that a layout may place.
+/// Maximum number of replicas per partition.
 pub const MAX_REPLICAS: u32 = 16;
-/// The most nodes that a layout may use. Further members, by order of id, hold nothing.
+/// Maximum number of nodes in a layout. Members beyond it, in id order, get no data.
 pub const MAX_NODES: usize = u16::MAX as usize;
 
-/// A member that should hold data, as the member list describes it.
+/// A member that is eligible to hold data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Candidate {
     /// The member's id.
     pub node: NodeId,
-    /// How much it should hold relative to the others, in thousandths. Zero: nothing.
+    /// Relative capacity in thousandths. A member with weight 0 gets no data.
     pub weight_milli: u32,
-    /// The members that fail together: they share the name of their zone.
+    /// The member's failure domain.
     pub zone: Arc<str>,
 }
 
-/// Which nodes hold which partition.
+/// A versioned assignment of partitions to nodes.
 ///
-/// As bytes, 256 partitions on 10 nodes take about 900 and 4,096 partitions on
-/// 100 nodes about 13,000: a table of node ids, and an index into it per
-/// replica.
+/// It is encoded as a table of node ids plus one index per replica: about 900 bytes for 256
+/// partitions on 10 nodes, and 13,000 bytes for 4,096 partitions on 100 nodes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Unchecked", into = "Unchecked")]
 pub struct Layout {
     version: u64,
     partitions: u32,
     replicas: u32,
-    /// Ascending; each holds something.
+    /// The nodes that hold at least one replica, sorted by id.
     nodes: Vec<NodeId>,
-    /// Indices into `nodes`, the same number per partition, partition by
-    /// partition, in the order of preference.
+    /// Each partition's replicas in preference order, as indexes into `nodes`. All partitions have
+    /// the same number, stored consecutively.
     holders: Vec<u16>,
 }
 
 impl Layout {
-    /// The layout of a cluster that was just founded: its founder holds all of the
-    /// ring, whatever its weight, and the version is 1.
+    /// Creates layout version 1 of a new cluster, in which the bootstrap node holds every partition
+    /// regardless of its weight.
     ///
     /// # Panics
-    /// If `partitions` is no power of two up to `MAX_PARTITIONS`, or `replicas`
-    /// is not in `1..=MAX_REPLICAS`: the configuration was not checked.
+    ///
+    /// Panics if `partitions` is not a power of two up to `MAX_PARTITIONS`, or `replicas` is not in
+    /// `1..=MAX_REPLICAS`. Config validation rules both out.
     pub fn founding(partitions: u32, replicas: u32, founder: Candidate) -> Layout {
         let layout = Layout {
             version: 1,
@@ -91,35 +94,33 @@ impl Layout {
         layout
     }
 
-    /// The layout that should follow this one when these are the members that may hold data. Does
-    /// not depend on the order of `members`.
+    /// Computes the next layout for `members`, independently of their order.
     ///
-    /// Every node gets its fair share, rounded, with few moves. The measure for the number of
-    /// moves, the *ideal*, is the least number of replicas that any layout with the promises of
-    /// this module has to hand to a new holder. With zones to spare or none, it is what nodes lack:
-    /// the sum, over all nodes, of how far the replicas that they hold fall short of the new share
-    /// rounded down (or what must leave, where that is more). Zones can force more: two replicas in
-    /// one zone must part when a third zone comes, and where zones are full, one node's need is met
-    /// by what another zone must first give up. `oracle` computes the ideal exactly; measured, this
-    /// function is within 1.10 of it, and mostly equal.
+    /// Every node gets its rounded fair share, with few replica moves. The optimum is the fewest
+    /// moves of any layout that satisfies this module's guarantees. With spare zones or no zones,
+    /// that is the sum of the nodes' deficits against their new shares rounded down, or the number
+    /// of replicas that must leave if that is greater. Zones can force more moves: two replicas in
+    /// one zone must separate when a third zone appears, and a full zone must give up a replica
+    /// before it can take another. The test `oracle` computes the optimum exactly; this function
+    /// has been measured within a factor of 1.10, and usually matches it.
     ///
-    /// If no member may hold data, the present holders keep theirs: data without an owner would be
-    /// worse than data on a node that wants to leave.
+    /// If no member is eligible, the assignment is unchanged: leaving data on a departing node is
+    /// better than leaving it unassigned.
     pub fn next(&self, members: &[Candidate]) -> Layout {
         let mut next = self.clone();
         next.version += 1;
         let Some(plan) = shares::IdealLayout::new(self.partitions, self.replicas, members) else {
             return next;
         };
-        // The present holders, in the plan's numbering, without nodes that left the cluster.
+        // Map the current holders to the plan's node indexes, marking those that left the cluster.
         let number = |node| plan.nodes.binary_search(node).map_or(repair::NOBODY, |at| at as u16);
         let numbers: Vec<u16> = self.nodes.iter().map(number).collect();
         let present: Vec<u16> =
             self.holders.iter().map(|&holder| numbers[holder as usize]).collect();
         let holders = repair::place(&plan, &present);
 
-        // Nodes that got nothing are not named: there are more of them than replicas, or their
-        // weight is tiny.
+        // Omit nodes that got no replica, because their weight is tiny or there are more nodes than
+        // replicas.
         let mut used = vec![false; plan.nodes.len()];
         holders.iter().for_each(|&holder| used[holder as usize] = true);
         let mut numbers = vec![0; plan.nodes.len()];
@@ -132,43 +133,44 @@ impl Layout {
         next
     }
 
-    /// Whether the other layout has the same holders everywhere. The version does not matter.
+    /// Returns whether both layouts assign the same nodes to every partition, ignoring the version.
     pub fn same_places(&self, other: &Layout) -> bool {
         (self.partitions, self.replicas) == (other.partitions, other.replicas)
             && self.nodes == other.nodes
             && self.holders == other.holders
     }
 
-    /// Grows by one with each change.
+    /// Returns the layout version, which each change increments.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// How many partitions the ring is cut into, a power of two. Never changes.
+    /// Returns the number of partitions: a power of two that never changes.
     pub fn partitions(&self) -> u32 {
         self.partitions
     }
 
-    /// How many distinct nodes should hold each partition.
+    /// Returns the target number of replicas per partition.
     pub fn replicas(&self) -> u32 {
         self.replicas
     }
 
-    /// The distinct nodes that hold a partition, the preferred first:
-    /// `replicas` of them, or every node that may hold data if there are fewer.
+    /// Returns a partition's replicas in preference order: `replicas` distinct nodes, or all
+    /// eligible nodes if there are fewer.
     ///
     /// # Panics
-    /// If the partition is not below `partitions()`.
+    ///
+    /// Panics if the partition is out of range.
     pub fn holders(&self, partition: Partition) -> impl ExactSizeIterator<Item = NodeId> + '_ {
         self.holder_indices(partition).iter().map(|&index| self.nodes[index as usize])
     }
 
-    /// Every node that holds something, ascending.
+    /// Returns the nodes that hold at least one replica, sorted by id.
     pub fn nodes(&self) -> &[NodeId] {
         &self.nodes
     }
 
-    /// The partitions that a node holds, ascending.
+    /// Returns the partitions that `node` holds, in ascending order.
     pub fn partitions_of(&self, node: NodeId) -> impl Iterator<Item = Partition> + '_ {
         let index = self.nodes.binary_search(&node).ok();
         (0..self.partitions).map(Partition).filter(move |&partition| {
@@ -176,9 +178,8 @@ impl Layout {
         })
     }
 
-    /// A digest of all of the content, to decide between two proposals of one version: the greater
-    /// (version, digest) wins. It is MD5, like everything on the ring; forging one would bring no
-    /// advantage.
+    /// Returns a hash of the layout that breaks ties between proposals: the greater (version,
+    /// digest) wins. It uses MD5, like the ring; forging a digest would gain nothing.
     pub fn digest(&self) -> u128 {
         let mut hash = Md5::new();
         hash.update(self.version.to_be_bytes());
@@ -192,13 +193,12 @@ impl Layout {
         u128::from_be_bytes(bytes)
     }
 
-    /// The holders of a partition as indices into `nodes()`.
+    /// Returns a partition's replicas as indexes into `nodes()`.
     pub fn holder_indices(&self, partition: Partition) -> &[u16] {
         let each = self.each();
         &self.holders[partition.0 as usize * each..][..each]
     }
 
-    /// How many holders each partition has.
     fn each(&self) -> usize {
         self.holders.len() / self.partitions as usize
     }
@@ -216,9 +216,9 @@ impl Layout {
         if !self.nodes.is_sorted_by(|a, b| a < b) {
             return Err(LayoutError::Nodes);
         }
-        // A layout that was made when no member may hold data keeps the earlier holders, so the
-        // rule holds for the nodes that are named here, always. With fewer holders than nodes and
-        // replicas allow, a replica would be lost.
+        // Each partition must have min(nodes, replicas) holders; fewer would mean a lost replica.
+        // This also holds if no member was eligible, because the layout then keeps its previous
+        // nodes.
         let each = self.holders.len() / self.partitions as usize;
         if each * self.partitions as usize != self.holders.len()
             || each != self.nodes.len().min(self.replicas as usize)
@@ -243,7 +243,7 @@ impl Layout {
 
 impl fmt::Debug for Layout {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Thousands of indices would not help a reader; the digest distinguishes two layouts.
+        // Print the digest instead of thousands of replica indexes.
         f.debug_struct("Layout")
             .field("version", &self.version)
             .field("partitions", &self.partitions)
@@ -254,8 +254,8 @@ impl fmt::Debug for Layout {
     }
 }
 
-/// What each member should hold, in partitions: the feasible fair share before
-/// it is rounded, by ascending id. Members without weight are not listed.
+/// Returns each member's unrounded fair share in partitions, sorted by id. Members with weight 0
+/// are omitted.
 #[cfg(test)]
 fn fair_shares(partitions: u32, replicas: u32, members: &[Candidate]) -> Vec<(NodeId, f64)> {
     let Some(plan) = shares::IdealLayout::new(partitions, replicas, members) else {
@@ -265,7 +265,7 @@ fn fair_shares(partitions: u32, replicas: u32, members: &[Candidate]) -> Vec<(No
     plan.nodes.iter().zip(&plan.share).map(|(&node, &share)| (node, share as f64 / unit)).collect()
 }
 
-/// A layout as its bytes claim it to be.
+/// The serialized form of a layout, before validation.
 #[derive(Serialize, Deserialize)]
 struct Unchecked {
     version: u64,
@@ -293,18 +293,18 @@ impl TryFrom<Unchecked> for Layout {
     }
 }
 
-/// Why bytes are not a layout. The sender has a bug or speaks another version: drop what it sent
-/// and keep the present layout.
+/// The reason why a decoded layout is invalid. The sender has a bug or an incompatible version, so
+/// discard its layout and keep the current one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LayoutError {
-    /// The number of partitions is no power of two, or over `MAX_PARTITIONS`.
+    /// The partition count is not a power of two, or exceeds `MAX_PARTITIONS`.
     Partitions(u32),
-    /// The number of replicas is zero, or over `MAX_REPLICAS`.
+    /// The replica count is zero or exceeds `MAX_REPLICAS`.
     Replicas(u32),
-    /// The nodes do not ascend, are none or too many, or one holds nothing.
+    /// The node list is empty, too long or unsorted, or has a node without replicas.
     Nodes,
-    /// The first partition that has too few or too many holders, a repeated one, or one that is not
-    /// among the nodes.
+    /// The first partition with the wrong number of replicas, a duplicate replica, or a node index
+    /// out of range.
     Holders(Partition),
 }
 

@@ -1,13 +1,15 @@
-//! What the nodes of a cluster agree on, and how they come to agree.
+//! Cluster metadata and the gossip protocol that replicates it.
 //!
-//! [`membership`] spreads the members, the layout and the [`catalog`] of tables, modules and access
-//! keys by gossip. Each node decides for itself which members it believes to be alive
-//! ([`detector`]). A [`layout`] says which nodes hold each partition; the [`preference`] list
-//! continues around the ring from there, so that other nodes can stand in for a node that is away.
-//! [`access`] says what clients may do.
+//! - [`membership`] gossips the member list, the layout and the [`catalog`] of tables, modules and
+//!   access keys.
+//! - [`detector`] is the failure detector. Each node decides locally which members are up.
+//! - A [`layout`] assigns each partition to its primary replicas.
+//! - A [`preference`] list continues around the ring after the primaries, which yields the fallback
+//!   nodes for primaries that are down.
+//! - [`access`] defines access keys, permissions and rate limits.
 //!
-//! Promises: nothing here does I/O, asks for the time or makes random numbers; the other nodes take
-//! over what one node decides, in whatever order they hear of it.
+//! Guarantees: this crate performs no I/O, reads no clock and generates no random numbers. Metadata
+//! changes converge on all nodes regardless of delivery order.
 
 pub mod access;
 pub mod catalog;

@@ -1,24 +1,31 @@
-//! Membership: which nodes belong to the cluster, and what all of them must know.
+//! Cluster membership: the member list, and the gossip that replicates cluster metadata.
 //!
-//! Promises: a cluster is founded once, by the first seed of its own list, and every other node
-//! joins it, in whatever order they start; two clusters never mix; members, layout and catalog
-//! spread to every node through gossip and end up equal; a node that was in a cluster needs no seed
-//! to find it again; a node that forgot its own past learns it from its peers. A crash is not a
-//! departure.
+//! Guarantees:
 //!
-//! Does not promise that all nodes know the same at once, nor that two halves of a cluster that
-//! cannot reach one another agree on the next layout meanwhile: the greater (version, digest) wins
-//! when they meet, and the version after it holds what the other half wanted. Nor that a member
-//! which operators removed on either side of such a split can be told from one that was dead. If
-//! the first seed is wiped and none of its other seeds answers within `Pace::patience_ms`, it
-//! founds a second cluster, because its situation looks exactly like a first start. It gives that
-//! cluster up when the two meet.
+//! - A cluster is bootstrapped once, by the node that is first in its own seed list. All other
+//!   nodes join it, in any start order.
+//! - Two clusters never mix their state.
+//! - The member list, layout and catalog converge on all nodes.
+//! - A former member can rejoin without a seed, and a node that lost its own state recovers it from
+//!   its peers.
+//! - A crash does not remove a member.
 //!
-//! The parts: `birth` finds or founds a cluster, `gossip` exchanges what nodes know (Dynamo,
-//! section 4.8.1; push-pull as in Demers et al., *Epidemic algorithms*, PODC 1987), `merge` takes
-//! it in, `placement` proposes layouts, `history` says which of them reads and writes use,
-//! `departure` has members leave or removed, and `admission` decides whether a starting node may
-//! take part. The [`Detector`] decides which members this node believes to be alive.
+//! Limitations:
+//!
+//! - Metadata is only eventually consistent. The sides of a network partition may propose different
+//!   layouts. The greater (version, digest) wins when it heals, and the following version includes
+//!   the other side's changes.
+//! - A member removed by an operator during a network partition cannot be distinguished from one
+//!   that was dead.
+//! - If the first seed is wiped and no other seed responds within the seed timeout, it bootstraps a
+//!   second cluster, because that looks exactly like a first start. It abandons that cluster when
+//!   the two meet.
+//!
+//! Submodules: `bootstrap` discovers or creates a cluster. `gossip` exchanges state (Dynamo,
+//! section 4.8.1; push-pull as in Demers et al., *Epidemic algorithms*, PODC 1987), and `merge`
+//! applies it. `placement` proposes layouts, and `history` selects those used for reads and writes.
+//! `departure` decommissions and removes members, and `admission` checks whether a starting node
+//! may join. The [`FailureDetector`] tracks which members are up.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -55,29 +62,29 @@ use history::History;
 pub use history::MAX_LAYOUTS;
 pub use member::{Identity, MAX_MEMBERS, Member, Pace, Pulse, Status, tag_of};
 
-/// How many of the configured seeds a node asks: one answer is enough.
+/// Maximum number of configured seeds that a node contacts. One response is enough.
 pub const MAX_SEEDS: usize = 32;
-/// How many different faults this node reports before it ignores further ones: other nodes cause
-/// them, and each costs memory.
+/// Maximum number of distinct faults reported. Later ones are ignored, because remote nodes can
+/// trigger them and each uses memory.
 pub const MAX_FAULTS: usize = 64;
 
-/// What a node must remember to be the same node after a restart.
+/// The membership state that a node persists across restarts.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Persisted {
-    /// The node to which this memory belongs: another node must not take it for its own.
+    /// The node that wrote this record. Any other node must reject it.
     pub node: NodeId,
     pub incarnation: u64,
     pub cluster: Option<ClusterId>,
     /// All members, including this node.
     pub members: Vec<Member>,
-    /// The layouts at hand, ascending by version.
+    /// The retained layouts, in ascending version order.
     pub layouts: Vec<Layout>,
     pub catalog: Catalog,
 }
 
 impl Persisted {
-    /// Notes that the node lost items that it once held. It is then filled like a wiped node, and
-    /// until that is done its copies do not count.
+    /// Marks this node as having lost data. It is then rebuilt like a wiped node, and its replicas
+    /// do not count toward quorums until that finishes.
     pub fn lost_items(&mut self) {
         let node = self.node;
         let mine = self.members.iter_mut().filter(|member| member.node == node);
@@ -88,10 +95,10 @@ impl Persisted {
     }
 }
 
-/// The digests of the catalog, as each kind of peer compares them.
+/// The catalog's digests in the legacy and the current format.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 struct CatalogDigest {
-    /// For nodes of 0.1.
+    /// The digest that nodes running 0.1 compare.
     whole: u64,
     parts: u64,
 }
@@ -102,10 +109,10 @@ impl CatalogDigest {
     }
 }
 
-/// Where a node listens for peers and clients, `host:port`.
+/// The `host:port` on which a node listens for peers and clients.
 pub type Address = Arc<str>;
 
-/// What the membership asks of the machine.
+/// An effect that membership emits for the enclosing state machine to execute.
 #[derive(Debug)]
 pub enum Gossip {
     Send {
@@ -113,29 +120,29 @@ pub enum Gossip {
         address: Address,
         message: GossipMessage,
     },
-    /// Send this to the node that listens at the address. If it is not delivered, pass it to
-    /// `on_undelivered`.
+    /// Send a message to an address whose node id is unknown, such as a seed. Call `on_undelivered`
+    /// if that fails.
     Contact {
         address: Address,
         message: GossipMessage,
     },
-    /// Store `persisted()` durably, then call `on_persisted` with this number.
-    /// At most one per call.
+    /// Store `to_record()` durably, then call `on_persisted` with `revision`. Emitted at most once
+    /// per call.
     Persist {
         revision: u64,
     },
-    /// The latest layout changed, or the one that reads use, or those that writes use.
+    /// The newest layout, the read layout or the set of write layouts changed.
     LayoutChanged,
     CatalogChanged,
     MembersChanged,
-    /// Peers remember deeds of this node that it does not remember itself: its store must take a
-    /// new incarnation before it mints another dot.
+    /// Peers have seen later activity from this node than it has on record. Its store must start a
+    /// new incarnation before it allocates another dot.
     RenewIncarnation,
-    /// For the log and the operator; each is reported once.
+    /// Log a fault for the operator. Each distinct fault is reported once.
     Fault(Fault),
 }
 
-/// One node's part in membership.
+/// One node's membership state machine.
 #[derive(Debug)]
 pub struct Membership {
     identity: Identity,
@@ -145,36 +152,37 @@ pub struct Membership {
     /// All members, including this node.
     members: BTreeMap<NodeId, Member>,
     history: History,
-    /// Whether this life began with an empty disk.
+    /// Whether this process started with an empty data directory.
     came_empty: bool,
-    /// Whether this node wanted clients to come at some time in this life.
+    /// Whether this node has reported itself ready for clients since it started.
     has_invited: bool,
-    /// The round from which on this node's gossip says that it has left, until a member has
-    /// answered such a round.
+    /// The first gossip round that announces this node's departure. Cleared once a member responds
+    /// to that round or a later one.
     farewell: Option<u64>,
     catalog: Catalog,
     catalog_digest: CatalogDigest,
     detector: Detector,
     clocks: BTreeMap<NodeId, ClockFilter>,
-    /// For each member, the incarnation before the present one, and the last heartbeat that was
-    /// heard of it.
+    /// Each member's previous incarnation and the last heartbeat seen from it.
     lives_before: BTreeMap<NodeId, (u64, u64)>,
     gossip: gossip::Rounds,
     placement: placement::Quiet,
-    /// Counts the changes that must be persisted; and the count at the last `Persist`.
+    /// Counts the changes that must be persisted. `requested_revision` is its value at the last
+    /// `Persist` effect.
     revision: u64,
     asked_revision: u64,
     faults: BTreeSet<Fault>,
-    /// The fault that keeps this node from serving at all.
+    /// The fault, if any, that prevents this node from serving.
     fatal: Option<Fault>,
-    /// How often another node claimed to be this one in this life.
+    /// Number of times since startup that another node has claimed this node's identity.
     impostures: u32,
     out: Vec<Gossip>,
 }
 
 impl Membership {
-    /// A node that starts. `start_dice` is one random number. The shell stores `persisted()` before
-    /// the first tick: if a start were forgotten, the next one would use its incarnation again.
+    /// Creates the state of a starting node. `round_seed` is a random number. The runtime must
+    /// store `to_record()` before the first tick; otherwise the next start could reuse this
+    /// incarnation.
     pub fn new(
         identity: Identity,
         pace: Pace,
@@ -232,8 +240,8 @@ impl Membership {
         membership
     }
 
-    /// Time passed. Call it every few dozen milliseconds; it paces itself.
-    /// `now_ms` is monotonic, `now_us` the wall clock.
+    /// Drives failure detection, bootstrap, layout proposals and gossip. Call every few tens of
+    /// milliseconds. `now_ms` is the monotonic clock and `now_us` the wall clock.
     pub fn tick(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) -> Vec<Gossip> {
         if self.may_gossip() {
             self.detector.tick(now_ms);
@@ -252,7 +260,7 @@ impl Membership {
         self.take()
     }
 
-    /// Gossip from a peer arrived.
+    /// Handles a gossip message from a peer.
     pub fn on_message(
         &mut self,
         from: NodeId,
@@ -270,21 +278,22 @@ impl Membership {
         self.take()
     }
 
-    /// A message came from a member, whatever it said.
+    /// Notifies the failure detector that a message of any kind arrived from `from`.
     pub fn on_heard(&mut self, from: NodeId, now_ms: u64) {
         if self.is_another(from) {
             self.detector.on_heard(from, now_ms);
         }
     }
 
-    /// Whether this is another node that belongs to the cluster.
+    /// Returns whether `node` is another member that has not been removed.
     fn is_another(&self, node: NodeId) -> bool {
         let belongs = |member: &Member| member.status != Status::Removed;
         node != self.identity.node && self.members.get(&node).is_some_and(belongs)
     }
 
-    /// A message was not delivered; `round` is its round if it was a summary. For a contact, `to`
-    /// has no meaning. (Do not call this for full queues, which are no fault of the peer.)
+    /// Handles an undeliverable message. `round` is set if it was a gossip digest, and `to` is
+    /// meaningless for `SendToAddress`. Do not call this for a full send queue, which is not a peer
+    /// failure.
     pub fn on_undelivered(&mut self, to: NodeId, round: Option<u64>, now_ms: u64) {
         if round.is_some_and(|round| self.birth.on_unreachable(round)) {
             return;
@@ -292,24 +301,24 @@ impl Membership {
         self.on_disconnected(to, now_ms);
     }
 
-    /// A request to a peer went unanswered.
+    /// Reports a request timeout to the failure detector.
     pub fn on_timeout(&mut self, peer: NodeId, now_ms: u64) {
         if peer != self.identity.node && self.members.contains_key(&peer) {
             self.detector.on_timeout(peer, now_ms);
         }
     }
 
-    /// The connection to a peer broke.
+    /// Reports a broken connection to the failure detector.
     pub fn on_disconnected(&mut self, peer: NodeId, now_ms: u64) {
         if self.is_another(peer) {
             self.detector.on_failure(peer, now_ms);
         }
     }
 
-    /// What `Persist` asked for under this number is durable.
+    /// Handles the completion of the `Persist` effect for `revision`.
     pub fn on_persisted(&mut self, revision: u64, now_ms: u64) -> Vec<Gossip> {
         if self.birth.on_durable(revision, now_ms) {
-            // Nodes that wait for this cluster are told at the next tick.
+            // Announce the new cluster to the waiting nodes on the next tick.
             self.gossip.hurry();
             self.gossip.greet_seeds();
             self.out.extend([Gossip::MembersChanged, Gossip::LayoutChanged]);
@@ -319,7 +328,7 @@ impl Membership {
         self.take()
     }
 
-    /// What this node must remember over a restart.
+    /// Returns the state that must survive a restart.
     pub fn persisted(&self) -> Persisted {
         Persisted {
             node: self.identity.node,
@@ -331,8 +340,8 @@ impl Membership {
         }
     }
 
-    /// The member's entry as this node's disk has it. A node announces the layout from which it
-    /// reads only when that is on its disk.
+    /// Returns a member's entry as it is persisted. The local entry includes the new read layout,
+    /// which is gossiped only once it is durable.
     fn as_remembered(&self, member: &Member) -> Member {
         let mut entry = member.clone();
         if entry.node == self.identity.node {
@@ -341,45 +350,45 @@ impl Membership {
         entry
     }
 
-    /// The revision that `persisted()` describes, for `on_persisted`.
+    /// Returns the revision of the state in `to_record()`, to pass to `on_persisted`.
     pub fn revision(&self) -> u64 {
         self.revision
     }
 
-    /// Whether this node is the first in its own list of seeds, or has none.
+    /// Returns whether this node is first in its own seed list, or the list is empty.
     pub fn is_first_seed(&self) -> bool {
         let first = self.identity.seeds.first();
         first.is_none_or(|first| *first == self.identity.address)
     }
 
-    /// The cluster, once this node is in one that it will remember.
+    /// Returns the cluster id, or `None` until this node has joined a cluster or durably
+    /// bootstrapped one.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.filter(|_| self.birth.is_durable())
     }
 
-    /// Whether this node founded its cluster since it started.
+    /// Returns whether this process bootstrapped its cluster.
     pub fn has_founded(&self) -> bool {
         self.birth.has_founded
     }
 
-    /// Which nodes should hold which partitions, by the latest decision; none until this node is in
-    /// a cluster.
+    /// Returns the newest layout, or `None` until this node is in a cluster.
     pub fn layout(&self) -> Option<&Layout> {
         self.history.newest().map(|placed| &placed.layout)
     }
 
-    /// All layouts at hand, ascending by version.
+    /// Returns the retained layouts in ascending version order.
     fn layouts(&self) -> Vec<Layout> {
         let all = self.history.all();
         all.map(|placed| placed.layout.clone()).collect()
     }
 
-    /// Tables and reconcilers.
+    /// Returns the local copy of the catalog.
     pub fn catalog(&self) -> &Catalog {
         &self.catalog
     }
 
-    /// Changes the catalog. The change spreads at once.
+    /// Applies `change` to the catalog and schedules an immediate gossip round.
     pub fn change_catalog<R>(
         &mut self,
         change: impl FnOnce(&mut Catalog) -> R,
@@ -389,25 +398,27 @@ impl Membership {
         (result, self.take())
     }
 
-    /// The members that do not know this format version. One that is down counts, too: when it
-    /// comes back, it must be able to follow the catalog.
+    /// Returns the members that do not support format `version`. Members that are down are
+    /// included, because they must be able to decode the catalog when they return.
     pub fn older_than(&self, version: u32) -> impl Iterator<Item = &Member> {
         let members = self.members.values();
         members
             .filter(move |member| member.status != Status::Removed && member.wire_version < version)
     }
 
-    /// Whether every member knows this format version.
+    /// Returns whether every member supports format `version`.
     pub fn all_speak(&self, version: u32) -> bool {
         self.older_than(version).next().is_none()
     }
 
-    /// Whether every member knows what the change uses.
+    /// Checks that every member supports the features that `change` uses.
     ///
     /// # Errors
-    /// Names the members that have to be upgraded first.
+    ///
+    /// Returns an error that names the members to upgrade first.
     pub fn all_know(&self, change: &CatalogChange) -> Result<(), ChangeRefused> {
-        // Earlier releases do not know all built-in modules, and would store values in their tables.
+        // Earlier releases are missing some built-in modules, and would store plain values in
+        // tables that use them.
         let of_module = match change {
             CatalogChange::SetTable { definition, .. } => self.catalog().novelty_of(definition),
             _ => None,
@@ -425,67 +436,68 @@ impl Membership {
         Err(ChangeRefused::NodesTooOld { what, since, nodes })
     }
 
-    /// All members by id, including this node and removed ones.
+    /// Returns all members in id order, including this node and removed members.
     pub fn members(&self) -> impl Iterator<Item = &Member> {
         self.members.values()
     }
 
-    /// One member's entry.
+    /// Returns a member's entry, or `None` if the node is unknown.
     pub fn member(&self, node: NodeId) -> Option<&Member> {
         self.members.get(&node)
     }
 
-    /// The address of a member.
+    /// Returns a member's address, or `None` if the node is unknown.
     pub fn address(&self, node: NodeId) -> Option<&Address> {
         self.members.get(&node).map(|member| &member.address)
     }
 
-    /// This node's own entry.
+    /// Returns this node's own member entry.
     pub fn me(&self) -> &Member {
         &self.members[&self.identity.node]
     }
 
-    /// Whether requests should go to the node. This node itself is always up, and a removed node
-    /// never is.
+    /// Returns whether requests should be sent to `node`. The local node is always up, and a
+    /// removed peer never is.
     pub fn is_up(&self, node: NodeId) -> bool {
         node == self.identity.node || (!self.is_removed(node) && self.detector.is_up(node))
     }
 
-    /// Whether a part should ask another node instead of this one, see [`Detector::is_silent`].
+    /// Returns whether callers should prefer another node over `node`; see
+    /// [`FailureDetector::is_unresponsive`].
     pub fn is_silent(&self, node: NodeId, now_ms: u64) -> bool {
         !self.is_up(node) || self.detector.is_silent(node, now_ms)
     }
 
-    /// Whether the node was a member and has been removed.
+    /// Returns whether `node` is a former member that was removed.
     pub fn is_removed(&self, node: NodeId) -> bool {
         let member = self.members.get(&node);
         member.is_some_and(|member| member.status == Status::Removed)
     }
 
-    /// Whether this node takes part in gossip. A removed node does so for as long as it runs, to
-    /// say that it was removed: other members may not have heard that before it was stopped.
+    /// Returns whether this node may gossip. A removed node keeps gossiping while it runs, because
+    /// some members may not have learned of its removal yet.
     fn may_gossip(&self) -> bool {
         matches!(self.fatal, None | Some(Fault::Removed))
     }
 
-    /// Whether this node may take part at all. An unfit node must not even return what it holds for
-    /// others, because it does not belong to their cluster.
+    /// Returns false after a fatal fault. The node then does not belong to the cluster, and must
+    /// not serve even its stored data to peers.
     pub fn is_fit(&self) -> bool {
         self.fatal.is_none()
     }
 
-    /// The detector, which decides which members this node believes to be alive.
+    /// Returns the failure detector.
     pub fn detector(&self) -> &Detector {
         &self.detector
     }
 
-    /// The detector, for probes and failed requests.
+    /// Returns the failure detector, for scheduling probes and reporting failures.
     pub fn detector_mut(&mut self) -> &mut Detector {
         &mut self.detector
     }
 
-    /// For how long there has been no sign of life from any other member; none where there is no
-    /// other member. After a start, before the first such sign, this is the longest time there is.
+    /// Returns the time since any peer was last seen alive, or `None` if there are no peers.
+    /// Returns `u64::MAX` until the first gossip response after startup.
     pub fn silent_ms(&self, now_ms: u64) -> Option<u64> {
         self.others().next()?;
         if self.clocks.is_empty() {
@@ -495,7 +507,7 @@ impl Membership {
         Some(now_ms.saturating_sub(last_ms))
     }
 
-    /// Tells the other members how closed this node is.
+    /// Updates this node's security status and gossips it.
     pub fn set_posture(&mut self, posture: Posture) {
         let me = self.me_mut();
         if me.posture != posture {
@@ -505,7 +517,7 @@ impl Membership {
         }
     }
 
-    /// The other members that are not removed.
+    /// Returns the other members, excluding removed ones.
     fn others(&self) -> impl Iterator<Item = &Member> {
         self.members
             .values()
@@ -518,7 +530,7 @@ impl Membership {
             .expect("this node is in its own list from the start")
     }
 
-    /// Notes a change that other members must hear of soon, and that a restart must not lose.
+    /// Schedules a member list change to be persisted and gossiped promptly.
     fn members_changed(&mut self) {
         self.revision += 1;
         self.placement.disturb();
@@ -548,7 +560,8 @@ impl Membership {
         }
     }
 
-    /// Takes the requests to the machine, with each kind of change named once.
+    /// Drains the pending effects, deduplicating change notifications, and adds a `Persist` effect
+    /// if needed.
     fn take(&mut self) -> Vec<Gossip> {
         let mut seen = [false; 4];
         let mut out = std::mem::take(&mut self.out);
@@ -564,7 +577,7 @@ impl Membership {
         });
         if self.revision > self.asked_revision {
             self.asked_revision = self.revision;
-            // This comes before all messages, for shells that work in order.
+            // Put `Persist` before all messages, for runtimes that execute effects in order.
             out.insert(0, Gossip::Persist { revision: self.revision });
         }
         out

@@ -1,25 +1,25 @@
-//! Preference list: the nodes to ask for a partition, best first.
+//! Preference lists: the nodes to contact for a partition, in order.
 //!
-//! Promises: first come the partition's own nodes in the layout's order (whose first places are
-//! even), then clockwise the nodes of the partitions that follow, in their order, each node once,
-//! until every node of the layout is named. The first N are the owners for a table with N replicas,
-//! also called primaries; the others can stand in.
+//! Guarantees: a list starts with the partition's replicas in layout order. It continues clockwise
+//! with the replicas of the following partitions, skipping duplicates, until it has every node of
+//! the layout. The first N are the primaries for a table with N replicas, and the rest are fallback
+//! nodes.
 //!
-//! Invariants: the list depends only on the layout, so nodes that share a layout agree. A table
-//! with N ≤ replicas uses the first N of the holders; a table with more continues clockwise, where
-//! zones may repeat.
+//! Invariants: the list depends only on the layout, so nodes with the same layout agree on it. If a
+//! table's N exceeds the layout's replica count, the extra primaries come from the clockwise walk,
+//! and zones may repeat.
 //!
-//! The list does not say which nodes are alive. This module keeps nothing ready; requests use
-//! `ring`, which does.
+//! Lists ignore liveness and are computed lazily. Requests use the precomputed prefixes in `ring`.
 
 use super::id::{NodeId, Partition};
 use super::layout::Layout;
 
-/// The preference list of a partition, found step by step: for the rare caller that must go beyond
-/// the end of what `Ring` keeps.
+/// Iterates lazily over a partition's full preference list, for callers that need more than the
+/// prefix cached in `Ring`.
 ///
 /// # Panics
-/// If the layout has no such partition.
+///
+/// Panics if the partition is out of range.
 pub fn walk(layout: &Layout, partition: Partition) -> impl Iterator<Item = NodeId> + '_ {
     let mut named = vec![false; layout.nodes().len()];
     let clockwise = (partition.0..layout.partitions()).chain(0..partition.0);
@@ -27,7 +27,7 @@ pub fn walk(layout: &Layout, partition: Partition) -> impl Iterator<Item = NodeI
         .flat_map(|partition| layout.holder_indices(Partition(partition)))
         .filter(move |&&index| !std::mem::replace(&mut named[index as usize], true))
         .map(|&index| layout.nodes()[index as usize])
-        // The walk ends with the last node, not after a whole turn around the ring.
+        // Stop once every node has been returned, instead of walking the entire ring.
         .take(layout.nodes().len())
 }
 
@@ -55,7 +55,8 @@ mod tests {
         let layout = layout(12);
         for partition in (0..64).map(Partition) {
             let nodes: Vec<NodeId> = walk(&layout, partition).collect();
-            // The same, computed in another way: all holders from here on, without repeats.
+            // Reference implementation: the replicas of all partitions from this one onward,
+            // deduplicated.
             let mut expected: Vec<NodeId> = Vec::new();
             for step in 0..64 {
                 for node in layout.holders(Partition((partition.0 + step) % 64)) {

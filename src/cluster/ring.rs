@@ -1,13 +1,11 @@
-//! Ring: a layout prepared for requests.
+//! The ring: a layout with precomputed preference lists for request routing.
 //!
-//! Promises: it returns the owners and first stand-ins of a partition without allocating, and the
-//! same ones as `preference` would.
+//! Guarantees: lookups return a partition's primaries and first fallback nodes without allocating,
+//! and match `preference`.
 //!
-//! Invariants: one ring belongs to one layout and never changes; a new layout gets a new ring. It
-//! is built in one pass, in time and memory proportional to partitions × `MAX_PREFERENCE` (8 MiB
-//! for 65,536 partitions).
-//!
-//! It does not know which nodes are alive.
+//! Invariants: a ring is immutable, and each layout gets a new one. It is built in one pass, with
+//! time and memory proportional to partitions × `MAX_PREFERENCE_LIST_LEN` (8 MiB for 65,536
+//! partitions). It ignores liveness.
 
 use std::sync::Arc;
 
@@ -15,32 +13,32 @@ use super::id::{NodeId, Partition, Position};
 use super::layout::{Layout, MAX_REPLICAS};
 use super::preference;
 
-/// How many nodes of a preference list are kept ready. A request needs more only if 16 nodes in a
-/// row are down, and then `preference::walk` goes on: a write is never refused because of this
-/// limit. Keeping whole lists would take half a gigabyte for 1,000 nodes and 65,536 partitions.
+/// Length of the cached prefix of each preference list. If 16 consecutive nodes are down, a request
+/// continues with `preference::walk`, so this limit never fails a write. Full lists would take 500
+/// MB for 1,000 nodes and 65,536 partitions.
 const MAX_PREFERENCE: usize = 16;
-// The holders of a partition must fit.
+// A cached preference list must fit all replicas of a partition.
 const _: () = assert!(MAX_PREFERENCE >= MAX_REPLICAS as usize);
 
-/// The preference lists of a layout.
+/// The precomputed preference lists of a layout.
 #[derive(Clone, Debug)]
 pub struct Ring {
     layout: Arc<Layout>,
-    /// `kept` nodes per partition.
+    /// The lists of all partitions, concatenated, with `list_len` nodes each.
     lists: Box<[NodeId]>,
     kept: usize,
 }
 
 impl Ring {
-    /// The ring of this layout.
+    /// Precomputes the preference lists of `layout`.
     pub fn new(layout: Arc<Layout>) -> Ring {
         let partitions = layout.partitions() as usize;
         let kept = layout.nodes().len().min(MAX_PREFERENCE);
         let mut lists = vec![NodeId(0); partitions * kept];
-        // The last list is found by walking. Each list before it consists of its own nodes and then
-        // its successor's list without them. That is enough, because at most as many nodes are
-        // removed as were put in front. Walking for each partition would take a turn around the
-        // ring each time when some node holds very little.
+        // Walk the ring only for the last partition. Each earlier list is the partition's replicas
+        // followed by its successor's list without them, which is long enough because no more nodes
+        // are removed than were prepended. Walking per partition could traverse the entire ring
+        // each time if some node holds very few partitions.
         let last = Partition(layout.partitions() - 1);
         let cells = &mut lists[(partitions - 1) * kept..];
         cells.iter_mut().zip(preference::walk(&layout, last)).for_each(|(cell, node)| *cell = node);
@@ -67,30 +65,32 @@ impl Ring {
         Ring { layout, lists: lists.into(), kept }
     }
 
-    /// The layout of this ring.
+    /// Returns the layout that this ring was built from.
     pub fn layout(&self) -> &Arc<Layout> {
         &self.layout
     }
 
-    /// The partition that a position falls into.
+    /// Returns the partition that contains a ring position.
     pub fn partition(&self, position: Position) -> Partition {
         position.partition(self.layout.partitions())
     }
 
-    /// The beginning of the partition's preference list: `MAX_PREFERENCE` nodes, or all if there
-    /// are fewer.
+    /// Returns the first `MAX_PREFERENCE_LIST_LEN` nodes of the partition's preference list, or all
+    /// nodes if there are fewer.
     ///
     /// # Panics
-    /// If the layout has no such partition.
+    ///
+    /// Panics if the partition is out of range.
     pub fn preference(&self, partition: Partition) -> &[NodeId] {
         &self.lists[partition.0 as usize * self.kept..][..self.kept]
     }
 
-    /// The owners of the partition for a table with `n` replicas: that many nodes, or all if there
-    /// are fewer. N is at most `MAX_PREFERENCE`.
+    /// Returns the partition's primaries for a table with `n` replicas, or all nodes if there are
+    /// fewer. `n` must not exceed `MAX_PREFERENCE_LIST_LEN`.
     ///
     /// # Panics
-    /// If the layout has no such partition.
+    ///
+    /// Panics if the partition is out of range.
     pub fn primaries(&self, partition: Partition, n: usize) -> &[NodeId] {
         debug_assert!(n <= MAX_PREFERENCE, "a table's N is checked when it is made");
         &self.preference(partition)[..n.min(self.kept)]
@@ -108,7 +108,7 @@ mod tests {
             let members: Vec<Candidate> = (0..nodes)
                 .map(|number| Candidate {
                     node: NodeId::of(&format!("n{number}")),
-                    // One node has so little weight that it appears early in few lists.
+                    // One node has such a low weight that it is near the front of only a few lists.
                     weight_milli: if number == 0 { 10 } else { 1000 },
                     zone: Arc::from(format!("z{}", number % 3)),
                 })

@@ -1,8 +1,8 @@
-//! The `[access]` and `[tls]` sections: which clients and peers may connect, and how.
+//! The `[access]` and `[tls]` config sections: authentication, CORS and TLS.
 //!
-//! Promises: a secret needs a mode and a mode a secret, so that no node is open by mistake; this
-//! module only has the files' names, and the code that runs the node reads them, since they may
-//! change while it runs.
+//! Guarantees: `secret_file` and `mode` must be set together, so that authentication is never off
+//! by accident. The config only holds file paths. The server reads the files, because they can
+//! change at runtime.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -13,29 +13,31 @@ use super::{Fault, fault, units};
 use crate::api::access::browsers::Site;
 use crate::protocol::access::Mode;
 
-/// The most sites and hosts that may be named: each browser's request is compared with them.
+/// Maximum number of entries in `origins` and in `hosts`. Every browser request is matched against
+/// them.
 const MAX_NAMES: usize = 64;
-/// A shorter `stale_after` would be over between two rounds of gossip.
+/// Minimum for `stale_after`. A shorter timeout could elapse between two gossip rounds.
 const MIN_STALE_AFTER: Duration = Duration::from_secs(10);
 
-/// The `[access]` section.
+/// The `[access]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct AccessConfig {
-    /// The file with the cluster's secret.
+    /// Path of the file that contains the cluster secret.
     pub secret_file: Option<PathBuf>,
-    /// How clients and peers without a valid key or proof are treated: absent without a secret, and
-    /// required with one.
+    /// How unauthenticated clients and peers are treated. Required with `secret_file`, and not used
+    /// without it.
     pub mode: Option<Mode>,
-    /// After how long without a sign of life from the other members keys are refused; none for
-    /// never.
+    /// How long a node may be out of contact with its peers before it stops accepting access keys.
+    /// `None` means no limit.
     #[serde(deserialize_with = "duration", serialize_with = "units::as_text_or_none")]
     pub stale_after: Option<Duration>,
-    /// `log`, or a file that records which client changed tables, reconcilers, keys and members.
+    /// Destination of the audit log for changes to tables, reconcilers, access keys and members:
+    /// `log` or a file path.
     pub audit: Option<PathBuf>,
-    /// Sites whose pages may send requests.
+    /// Origins that may send cross-origin (CORS) requests.
     pub origins: Vec<String>,
-    /// The names of this machine, for nodes that only this machine reaches.
+    /// Additional `Host` names accepted by a node that listens on loopback without authentication.
     pub hosts: Vec<String>,
 }
 
@@ -45,33 +47,33 @@ fn duration<'de, D: serde::Deserializer<'de>>(
     units::duration(deserializer).map(Some)
 }
 
-/// The `[tls]` section.
+/// The `[tls]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TlsConfig {
-    /// The node's certificate, followed by those up to an authority: PEM.
+    /// PEM file with the node's certificate, followed by any intermediate certificates.
     pub certificate: Option<PathBuf>,
-    /// Its private key: PEM.
+    /// PEM file with the certificate's private key.
     pub key: Option<PathBuf>,
-    /// The authorities against which peers' certificates are checked: PEM. None for the system's
-    /// authorities.
+    /// PEM file with the CA certificates used to verify peers. `None` uses the system's trust
+    /// store.
     pub authorities: Option<PathBuf>,
-    /// Whether plain connections are refused, and never dialled.
+    /// Whether to require TLS on all incoming and outgoing connections.
     pub required: bool,
 }
 
 impl AccessConfig {
-    /// How clients and peers without a valid key or proof are treated.
+    /// Returns the authentication mode, which is off by default.
     pub fn mode(&self) -> Mode {
         self.mode.unwrap_or_default()
     }
 
-    /// The file that records changes, if one is set.
+    /// Returns the audit log's file path, or `None` if audit records do not go to a file.
     pub fn audit_file(&self) -> Option<PathBuf> {
         self.audit.clone().filter(|file| file.as_os_str() != "log")
     }
 
-    /// The allowed sites, parsed.
+    /// Returns the parsed CORS origins.
     pub fn sites(&self) -> Vec<Site> {
         let sites = self.origins.iter();
         sites.filter_map(|site| site.parse().ok()).collect()

@@ -1,6 +1,6 @@
-//! Finds the line of a key in a config file, and the key at a place.
+//! Maps between config keys and their positions in the file, for error messages.
 //!
-//! This only serves better error messages: a text that is no valid TOML has no keys.
+//! Text that is not valid TOML is treated as having no keys.
 
 use std::ops::Range;
 
@@ -8,15 +8,15 @@ use toml::de::{DeTable, DeValue};
 
 use super::Origin;
 
-/// A config file's text, with the places of its keys.
+/// The text of a config file and the positions of its keys.
 pub struct Lines<'t> {
     text: &'t str,
-    /// For every key its path, its own range in the text, and that of its value.
+    /// Each key's path, the byte range of the key, and the byte range of its value.
     keys: Vec<(Vec<String>, Range<usize>, Range<usize>)>,
 }
 
 impl<'t> Lines<'t> {
-    /// Finds the keys of a text.
+    /// Parses `text` as TOML and records the position of each key.
     pub fn of(text: &'t str) -> Self {
         let mut keys = Vec::new();
         if let Ok(document) = DeTable::parse(text) {
@@ -25,20 +25,20 @@ impl<'t> Lines<'t> {
         Lines { text, keys }
     }
 
-    /// All keys with their lines.
+    /// Returns the dotted path and line number of every key.
     pub fn keys(&self) -> impl Iterator<Item = (String, Origin)> {
         let keys = self.keys.iter();
         keys.map(|(path, key, _)| (path.join("."), Origin::File(self.line(key.start))))
     }
 
-    /// The line of a byte of the text, from 1.
+    /// Returns the 1-based line number of a byte offset.
     pub fn line(&self, at: usize) -> usize {
         let before = &self.text.as_bytes()[..at.min(self.text.len())];
         1 + before.iter().filter(|&&byte| byte == b'\n').count()
     }
 
-    /// The line of a key. If the key is missing, the line of the nearest table around it; none if
-    /// the text has none of these.
+    /// Returns the line of a key, or of its nearest enclosing table if the key is missing. Returns
+    /// `None` if neither is in the file.
     pub fn line_of(&self, path: &[String]) -> Option<usize> {
         (1..=path.len()).rev().find_map(|depth| {
             let (_, key, _) = self.keys.iter().find(|(known, ..)| *known == path[..depth])?;
@@ -46,7 +46,7 @@ impl<'t> Lines<'t> {
         })
     }
 
-    /// The dotted path of the innermost key whose own text, or whose value, covers these bytes.
+    /// Returns the dotted path of the innermost key whose name or value covers `span`, if any.
     pub fn key_at(&self, span: Range<usize>) -> Option<String> {
         let holds = |place: &Range<usize>| place.start <= span.start && span.end <= place.end;
         self.keys
@@ -72,7 +72,8 @@ fn collect(
     }
 }
 
-/// Advice for files in which a word processor has replaced the quotes.
+/// Returns a hint to append to a parse error if its line contains curly quotes, otherwise an empty
+/// string.
 pub fn quotes(text: &str, span: Option<std::ops::Range<usize>>) -> &'static str {
     let line = span.and_then(|span| {
         let start = text.get(..span.start)?.rfind('\n').map_or(0, |at| at + 1);

@@ -1,11 +1,11 @@
-//! Reads the text of a config file, and finds the settings that it names.
+//! Reads a config file and determines which table settings it sets explicitly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Reads a text file in any encoding that editors use.
+/// Reads a text file in UTF-8 or UTF-16, handling byte order marks.
 pub fn text(path: &Path) -> io::Result<String> {
     let bytes = std::fs::read(path)?;
     let text = crate::text::as_utf8(&bytes).map_err(io::Error::other)?;
@@ -16,7 +16,7 @@ pub fn text(path: &Path) -> io::Result<String> {
     })
 }
 
-/// The settings that the file names, by table.
+/// Returns the keys that the config file sets explicitly for each table.
 pub fn named_settings(document: &toml::Table) -> BTreeMap<Arc<str>, BTreeSet<String>> {
     let tables = document.get("tables").and_then(toml::Value::as_table);
     let tables = tables.into_iter().flatten();

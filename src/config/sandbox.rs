@@ -1,5 +1,4 @@
-//! The `[sandbox]` section: what a single call of a module may use, and how many calls may run at
-//! once.
+//! The `[sandbox]` config section: resource limits for each WASM module call, and call concurrency.
 
 use std::time::Duration;
 
@@ -7,26 +6,26 @@ use serde::{Deserialize, Serialize};
 
 use super::{Fault, fault, units};
 
-/// The `[sandbox]` section.
+/// The `[sandbox]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SandboxConfig {
-    /// How much fuel one call may burn, about one unit for each WebAssembly instruction. This limit
-    /// decides, since it is the same on every machine.
+    /// Fuel limit per call, about one unit per WebAssembly instruction. This is the primary limit,
+    /// because it is deterministic across machines.
     pub fuel: u64,
-    /// The largest linear memory of a call, in bytes.
+    /// Maximum linear memory per call, in bytes.
     #[serde(
         rename = "memory",
         deserialize_with = "units::size",
         serialize_with = "units::as_size"
     )]
     pub memory_bytes: u64,
-    /// How long a call may take by the clock, as a backstop behind the fuel.
+    /// Wall-clock limit per call, as a backstop for the fuel limit.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub deadline: Duration,
-    /// How many threads run calls; 0 is one for each core.
+    /// Number of worker threads that run module calls; 0 means one per core.
     pub workers: u32,
-    /// How many calls may wait for a thread before more are refused.
+    /// Maximum number of calls waiting for a worker. Further calls are rejected.
     pub queue: u32,
 }
 
@@ -50,7 +49,7 @@ impl SandboxConfig {
                 .ok_or_else(|| fault(&["sandbox", key], format!("must be at least {least}")))
         };
         at_least("fuel", self.fuel, 1)?;
-        // One page of WebAssembly memory, which every guest needs.
+        // Every module needs at least one 64 KiB WebAssembly page.
         at_least("memory", self.memory_bytes, 1 << 16)?;
         at_least("queue", u64::from(self.queue), 1)?;
         if self.deadline < Duration::from_millis(1) {

@@ -1,6 +1,6 @@
-//! The `[serving]` section: the threads that serve clients and peers.
+//! The `[serving]` config section: threads and timeouts for client and peer connections.
 //!
-//! Promises: the defaults are right for a machine whose processors are the bottleneck.
+//! The defaults are tuned for a CPU-bound machine.
 
 use std::time::Duration;
 
@@ -9,31 +9,30 @@ use serde::{Deserialize, Serialize};
 use super::{Fault, fault, units};
 use crate::api::IDLE_TIMEOUT;
 
-/// The most threads that may serve.
+/// Maximum value of `serving.threads`.
 pub const MAX_SERVING_THREADS: u32 = 64;
-/// The longest `stop_delay`: supervisors kill a process that takes longer to stop.
+/// Maximum `stop_delay`. Process supervisors kill a process that takes longer to stop.
 pub const MAX_STOP_DELAY: Duration = Duration::from_secs(300);
 
-/// The shortest and the longest `idle_timeout`: a client must have time to send its request, and a
-/// client that has silently gone should be noticed within hours.
+/// Minimum and maximum `idle_timeout`. A client needs time to send its request, and dead
+/// connections should not linger for hours.
 const IDLE_TIMEOUTS: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
 
-/// The `[serving]` section.
+/// The `[serving]` section of the config.
 #[derive(Clone, PartialEq, Eq, Debug, Deserialize, Serialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct ServingConfig {
-    /// How many threads serve clients and peers; 0 is one for every two cores. Work that one thread
-    /// does alone need not be handed over, so with fewer threads each request costs less, and with
-    /// more the node handles more requests.
+    /// Number of threads that serve clients and peers; 0 means one per two cores. Fewer threads use
+    /// less CPU per request because there are fewer handoffs; more threads raise peak throughput.
     pub threads: u32,
-    /// Whether a thread that wakes up may interrupt another one that is working.
+    /// The OS scheduling policy, which decides whether a waking thread preempts a running one.
     pub scheduling: Scheduling,
-    /// How long a node that was told to stop goes on serving, while `/readyz` says that it stops:
-    /// load balancers need some time to notice that.
+    /// How long a node keeps serving after a shutdown signal while `/readyz` already fails, so that
+    /// load balancers have time to notice.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub stop_delay: Duration,
-    /// How long a connection without a request stays open, and how long a client may take over the
-    /// head of a request: longer than a load balancer keeps its idle connections.
+    /// Timeout for idle connections and for reading request headers. Should be longer than the load
+    /// balancer's idle timeout.
     #[serde(deserialize_with = "units::duration", serialize_with = "units::as_text")]
     pub idle_timeout: Duration,
 }
@@ -49,16 +48,15 @@ impl Default for ServingConfig {
     }
 }
 
-/// How the system schedules a node's threads, including those of the store and the modules.
+/// The OS scheduling policy for a node's threads, including store and module threads.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scheduling {
-    /// A thread that wakes up interrupts no other: Linux's `SCHED_BATCH`, see sched(7). It waits
-    /// until the running thread waits or has used its slice, some milliseconds at most. More
-    /// requests come in until then, and are handled together.
+    /// Linux's `SCHED_BATCH`, see sched(7): a waking thread does not preempt the running one. It
+    /// waits a few milliseconds at most, and requests that arrive meanwhile are handled as a batch.
     #[default]
     Batch,
-    /// Scheduled like any other program.
+    /// The default OS scheduling policy.
     Normal,
 }
 
@@ -82,7 +80,7 @@ impl ServingConfig {
         Ok(())
     }
 
-    /// How many threads serve on this machine.
+    /// Returns the configured thread count, or half the number of cores if it is 0.
     pub fn thread_count(&self) -> usize {
         if self.threads > 0 {
             return self.threads as usize;

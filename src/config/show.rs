@@ -1,7 +1,7 @@
-//! Shows every setting of a node, and where it comes from.
+//! Lists a node's effective settings and their sources, and applies config reloads.
 //!
-//! Promises: every key that a config file may have is shown, since the sections are shown as they
-//! are read; the contents of files that a setting names, such as a secret, are not.
+//! Guarantees: every config key is listed, because sections are serialized from the same types that
+//! parse them. The contents of referenced files, such as the secret, are never shown.
 
 use std::collections::BTreeMap;
 
@@ -11,29 +11,29 @@ use serde_json::{Map, Value, json};
 use super::locate::Lines;
 use super::{Config, NodeSettings};
 
-/// Where a setting comes from.
+/// The source of a setting's value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Origin {
-    /// It is a default.
+    /// The built-in default.
     #[default]
     Default,
-    /// The file, on this line.
+    /// The config file, at this line number.
     File(usize),
-    /// A flag or a variable.
+    /// A command-line flag or an environment variable.
     Override,
 }
 
-/// A setting with its present value.
+/// A config key with its effective value and source.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Setting {
-    /// The key, such as `node.listen`.
+    /// The dotted config key, such as `node.listen`.
     pub key: String,
-    /// Null if it is not set.
+    /// The effective value, or null if the setting is unset.
     pub value: Value,
     pub origin: Origin,
 }
 
-/// Where the settings of a text come from, and which of them are overridden.
+/// Returns the source of each key that is set in `text` or in `overrides`.
 pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, Origin> {
     let lines = Lines::of(text);
     let mut origins: BTreeMap<String, Origin> = lines.keys().collect();
@@ -44,13 +44,14 @@ pub(super) fn origins(text: &str, overrides: &NodeSettings) -> BTreeMap<String, 
     origins
 }
 
-/// A section as JSON: an object with the names of its keys.
+/// Serializes a config section as a JSON object.
 fn as_json(section: &impl Serialize) -> Value {
     serde_json::to_value(section).unwrap_or_default()
 }
 
 impl Config {
-    /// All settings except tables' defaults, in the order of their keys.
+    /// Returns all effective settings by section, omitting table settings that are left at their
+    /// defaults.
     pub fn settings(&self) -> Vec<Setting> {
         let node = &self.node;
         let node = json!({
@@ -94,13 +95,13 @@ impl Config {
         settings
     }
 
-    /// Whether this setting was given, such as `cluster.partitions`.
+    /// Returns whether `key`, such as `cluster.partitions`, was set explicitly.
     pub fn says(&self, key: &str) -> bool {
         self.origins.contains_key(key)
     }
 
-    /// Takes over the settings of a newer config that can change while the node runs. Returns the
-    /// keys of all others that differ, which count after a restart.
+    /// Copies the reloadable settings from `newer`. Returns the other changed keys, which only take
+    /// effect after a restart.
     pub fn take_over(&mut self, newer: Config) -> Vec<String> {
         let settings = newer.settings().into_iter();
         let mut wanted: BTreeMap<String, Value> =

@@ -1,4 +1,4 @@
-//! Tests of the config file: the example in the docs, the defaults, and every kind of mistake.
+//! Tests of config parsing: the documented example, defaults, and error messages.
 
 use super::*;
 use crate::protocol::catalog::QuorumSize;
@@ -13,7 +13,7 @@ fn refusal(text: &str) -> String {
     message
 }
 
-/// The example of the configuration page, word for word.
+/// The example from the configuration documentation, verbatim.
 const EXAMPLE: &str = r#"
 [node]
 name = "a"                      # required, unique in the cluster

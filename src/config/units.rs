@@ -1,4 +1,4 @@
-//! Reads and writes durations and sizes in config files, with their units.
+//! Serde helpers for durations and sizes with units.
 
 use std::fmt;
 use std::time::Duration;
@@ -7,8 +7,8 @@ use bytesize::ByteSize;
 use serde::de::{Deserializer, Error, Visitor};
 use serde::ser::Serializer;
 
-/// Reads a duration: text like `"500ms"` or `"1h 30m"`. A bare number is refused, since it could be
-/// seconds or milliseconds.
+/// Deserializes a duration such as `"500ms"` or `"1h 30m"`. Rejects a bare number, because its unit
+/// would be ambiguous.
 pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, D::Error> {
     struct Text;
     impl Visitor<'_> for Text {
@@ -29,12 +29,12 @@ pub fn duration<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Duration, 
     deserializer.deserialize_any(Text)
 }
 
-/// Writes a duration in the format of config files.
+/// Serializes a duration as text with units, such as `"1h 30m"`.
 pub fn as_text<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S::Error> {
     serializer.collect_str(&humantime::format_duration(*duration))
 }
 
-/// Writes an optional duration in the format of config files.
+/// Serializes an optional duration as text with units.
 pub fn as_text_or_none<S: Serializer>(
     duration: &Option<Duration>,
     serializer: S,
@@ -45,7 +45,7 @@ pub fn as_text_or_none<S: Serializer>(
     }
 }
 
-/// Writes a size in the format of config files.
+/// Serializes a byte count with the largest binary unit that divides it exactly.
 pub fn as_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Error> {
     let whole = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"), (1, "B")];
     let unit = whole.iter().find(|(unit, _)| bytes.is_multiple_of(*unit));
@@ -53,10 +53,11 @@ pub fn as_size<S: Serializer>(bytes: &u64, serializer: S) -> Result<S::Ok, S::Er
     serializer.collect_str(&format_args!("{}{name}", bytes / unit))
 }
 
-/// The sections that have durations.
+/// The config sections that contain duration settings.
 const WITH_DURATIONS: [&str; 4] = ["access", "cluster", "sandbox", "serving"];
 
-/// Warnings about the durations in a file: `M` is a month, but people who write it mean minutes.
+/// Returns a warning for each duration with the unit `M`, which means months but is usually
+/// intended as minutes.
 pub fn warnings(document: &toml::Table) -> Vec<String> {
     let mut warnings = Vec::new();
     for section in WITH_DURATIONS {
@@ -76,7 +77,7 @@ pub fn warnings(document: &toml::Table) -> Vec<String> {
     warnings
 }
 
-/// Reads a size in bytes: text like `"64MiB"`, or a number of bytes.
+/// Deserializes a size from text such as `"64MiB"` or from a number of bytes.
 pub fn size<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     struct Size;
     impl Visitor<'_> for Size {

@@ -1,7 +1,8 @@
 //! `BatchGetItem` and `BatchWriteItem`.
 //!
-//! Promises: the whole request is checked before anything is done; then each item stands alone, and one that
-//! was not done comes back as unprocessed. If none was done, that is an error.
+//! Guarantees: the whole request is validated before any of it is executed. Each item then succeeds
+//! or fails independently, and failed items are returned as unprocessed. If all items fail, the
+//! request returns an error.
 
 use kinfold_attributes::{json, size_of_item};
 use kinfold_protocol::strict::request::{Ask, Refusal, Response};
@@ -16,13 +17,13 @@ use crate::reads::{Showing, attributes, found};
 use crate::reply::Reply;
 use crate::writes::{Verb, Wish, metrics_of, wants_metrics};
 
-/// The most keys of a batch that reads, and the most requests of one that writes.
+/// Maximum number of keys in a `BatchGetItem` request.
 const MAX_GETS: usize = 100;
 const MAX_WRITES: usize = 25;
-/// The most bytes of items in an answer.
+/// Maximum total size of the items in a `BatchGetItem` response, in bytes.
 const MAX_ANSWER_BYTES: usize = 16 << 20;
 
-/// `RequestItems`, which is about one table at least.
+/// Returns the `RequestItems` parameter. Fails if it names no table.
 fn tables<'j>(request: &Members<'j>, operation: &str) -> Result<Members<'j>> {
     let tables = request.object("RequestItems")?.unwrap_or_default();
     let is_empty = tables.names().next().is_none();
@@ -32,14 +33,14 @@ fn tables<'j>(request: &Members<'j>, operation: &str) -> Result<Members<'j>> {
     }
 }
 
-/// Whether an item that was refused so may be asked for again.
+/// Returns whether `error` is transient, so that the client can retry the item.
 fn is_passing(error: &Error) -> bool {
     matches!(error.kind, Kind::Throttling | Kind::Internal | Kind::Conflict)
 }
 
-/// What a batch wants of one table.
+/// The part of a `BatchGetItem` request that addresses one table.
 struct Gets<'j> {
-    /// The table as the request names it.
+    /// The table name or ARN, exactly as given in the request.
     named: String,
     request: Members<'j>,
     showing: Showing,
@@ -129,14 +130,14 @@ pub async fn get(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> 
     Ok(bill.list_in(reply.with_object("UnprocessedKeys", unprocessed)))
 }
 
-/// Fails if all of so many items have failed, or one for good.
+/// Returns an error if all `item_count` items failed or if any failure is not retryable.
 fn give_up(failures: Vec<Error>, items: usize) -> Result<()> {
     let is_all = failures.len() == items;
     let fatal = failures.into_iter().find(|error| is_all || !is_passing(error));
     fatal.map_or(Ok(()), Err)
 }
 
-/// The requests of a batch that writes, by their tables as it names them.
+/// Parses the requests of a `BatchWriteItem`, grouped by table name or ARN.
 fn read_writes<'j>(
     request: &Members<'j>,
     mut bounds: Bounds,
@@ -187,7 +188,8 @@ pub async fn write(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     let invocation = context.invocation();
     let questions = writes.iter().map(|it| it.question(context, invocation.as_ref()));
     let told = context.node.stricts(questions.collect()).await;
-    // What may be done is not "unprocessed". The same call again finds out, and does nothing twice.
+    // A write with an unknown outcome must not be reported as unprocessed. Fail the call instead:
+    // the SDK's retry is deduplicated and returns the outcome.
     if told.contains(&Response::Refused(Refusal::QuorumUnmet { may_be_done: true })) {
         return Err(error::outcome_unknown());
     }

@@ -1,6 +1,7 @@
-//! What all operations have at hand: the node, the client, and the tables that it may use.
+//! The per-request context of DynamoDB operations: table lookup, authorization and rate limiting.
 //!
-//! Promises: a client learns nothing of a table for which its key has no grant, not even whether it exists.
+//! Guarantees: a client learns nothing about a table that its access key has no permission for, not
+//! even whether the table exists.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -21,11 +22,11 @@ use crate::error::{self, Error, Result};
 use crate::wire::header;
 use crate::{Service, signature};
 
-/// How long a request waits for a leader, in milliseconds. SDKs do not wait: their four attempts are over
-/// within a tenth of a second.
+/// How long a request waits for a Raft leader, in milliseconds. The server has to do the waiting,
+/// because SDKs use up their four attempts within 100 ms.
 pub const PATIENCE_MS: u64 = 5_000;
 
-/// One request.
+/// The node, caller and body of the DynamoDB request being handled.
 pub struct Context<'a> {
     pub service: &'a Service,
     pub node: &'a Node,
@@ -33,18 +34,18 @@ pub struct Context<'a> {
     pub body: &'a [u8],
 }
 
-/// A table of this API.
+/// A table that has a DynamoDB schema.
 #[derive(Clone, Debug)]
 pub struct Known {
     table: Arc<Table>,
     pub schema: Arc<Schema>,
 }
 
-/// One call of an SDK, which may send it several times.
+/// Identifies one SDK call across all of its retries.
 pub struct Invocation {
-    /// A hash of its id, its credentials and its body.
+    /// SHA-256 of the invocation id, access key id, operation name and request body.
     pub hash: [u8; 32],
-    /// Whether the SDK says that it has not sent it before.
+    /// Whether the `amz-sdk-request` header marks this request as the first attempt.
     pub is_first: bool,
 }
 
@@ -57,7 +58,7 @@ impl Deref for Known {
 }
 
 impl Known {
-    /// None for a table of kinfold's own API.
+    /// Wraps `table`, or returns `None` if it has no DynamoDB schema.
     pub fn of(table: &Arc<Table>) -> Option<Self> {
         let schema = table.definition.schema.clone()?;
         let table = table.clone();
@@ -68,19 +69,19 @@ impl Known {
         &self.schema.shape
     }
 
-    /// A question to a group that is about this table, and no single item.
+    /// Builds a table-level request for one partition's Raft group.
     pub fn about(&self, partition: u32, ask: Ask) -> StrictItem {
-        // Any key of the table does.
+        // The key only identifies the table, so a dummy partition key is enough.
         question(Partition(partition), ItemKey::new(self.id, &[0], None), ask)
     }
 }
 
-/// A question to a group, which the node names.
+/// Builds a request for a partition's Raft group. The node assigns the request id.
 pub fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
     StrictItem { partition, key, ask, attempt: None, timeout_ms: PATIENCE_MS }
 }
 
-/// The error for an answer that is not the one that was hoped for.
+/// Converts a rejection or an unexpected response type into a DynamoDB error.
 pub fn refused(response: Response) -> Error {
     match response {
         Response::Refused(refusal) => refusal.into(),
@@ -88,7 +89,7 @@ pub fn refused(response: Response) -> Error {
     }
 }
 
-/// A hash of these parts.
+/// Returns the SHA-256 hash of `parts`, each prefixed with its length.
 pub fn hash(parts: &[&[u8]]) -> [u8; 32] {
     let mut hash = Sha256::new();
     for part in parts {
@@ -99,12 +100,14 @@ pub fn hash(parts: &[&[u8]]) -> [u8; 32] {
 }
 
 impl Context<'_> {
-    /// The table of this name, if there is one.
+    /// Returns the DynamoDB table called `name`, or `None` if there is none. Does not check
+    /// permissions.
     pub fn find(&self, name: &str) -> Option<Known> {
         self.node.tables().get(name).and_then(Known::of)
     }
 
-    /// The table with whose items the client wants to do this. Its right to each item is checked later.
+    /// Looks up the table for an item operation. Fails if the table is hidden from the caller,
+    /// missing or unavailable. Per-item permissions are checked later.
     pub fn table(&self, name: &str, action: Action) -> Result<Known> {
         if !self.call.caller.sees(name) {
             self.may(action, name)?;
@@ -114,33 +117,35 @@ impl Context<'_> {
         Ok(table)
     }
 
-    /// Refuses a client that may not do this with the whole table.
+    /// Fails unless the caller has permission for `action` on the whole table.
     pub fn may(&self, action: Action, table: &str) -> Result<()> {
         Ok(self.call.caller.may(action, Scope::Table(table))?)
     }
 
-    /// Refuses a client that may not do this with the items of a partition key.
+    /// Fails unless the caller has permission for `action` on the items with this partition key.
     pub fn may_at(&self, action: Action, table: &Table, partition_key: &[u8]) -> Result<()> {
         let scope = Scope::Items(&table.name, partition_key);
         Ok(self.call.caller.may(action, scope)?)
     }
 
-    /// Refuses a request that is over the limits of the table or of the client's key.
+    /// Fails if `usage` exceeds the rate limits of the table or of the caller's access key.
     pub fn admit(&self, table: &Table, usage: Usage) -> Result<()> {
         Ok(Share::of(self.call.caller, table).admit(self.node, usage)?)
     }
 
-    /// Counts what a request used beyond what it was admitted for.
+    /// Charges the rate limits for usage beyond the amount that the request was admitted with.
     pub fn charge(&self, table: &Table, usage: Usage) {
         Share::of(self.call.caller, table).charge(self.node, usage);
     }
 
-    /// The id of the client's key; zeros on an open cluster, where all clients are one.
+    /// Returns the caller's access key id. With authentication off, all clients share the all-zero
+    /// id.
     pub fn account(&self) -> [u8; 10] {
         self.call.caller.key_id().map_or([0; 10], |id| id.0)
     }
 
-    /// Which call this is; none if the client does not say so.
+    /// Identifies the SDK call for deduplication. Returns `None` if the request has no
+    /// `amz-sdk-invocation-id` header.
     pub fn invocation(&self) -> Option<Invocation> {
         let id = header(self.call, "amz-sdk-invocation-id")?;
         let target = header(self.call, "x-amz-target").unwrap_or_default();
@@ -151,7 +156,7 @@ impl Context<'_> {
         })
     }
 
-    /// The ARN of a table, in the client's region.
+    /// Returns the ARN of a table, using the region of the request's signature.
     pub fn arn(&self, table: &str) -> String {
         let region = signature::region(self.call);
         format!("arn:aws:dynamodb:{region}:000000000000:table/{table}")

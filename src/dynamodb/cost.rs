@@ -1,4 +1,5 @@
-//! What a request would have cost at Amazon. It is told to clients that ask, and limits nothing.
+//! Computes the capacity units that a request would consume on AWS. They are reported on request
+//! but never enforced.
 
 use std::collections::BTreeMap;
 
@@ -11,15 +12,16 @@ use crate::error::Result;
 use crate::members::{Bounds, Members};
 use crate::reply::Reply;
 
-/// How many bytes one unit of reads pays for.
+/// Number of bytes covered by one read capacity unit.
 const READ_UNIT_BYTES: usize = 4 << 10;
 
-/// The units that one request has used, by tables.
+/// The capacity units that one request consumed, per table.
 #[derive(Debug, Default)]
 pub struct Bill {
-    /// `ReturnConsumedCapacity`, unless it is `NONE`.
+    /// The value of `ReturnConsumedCapacity`, or `None` if it is absent or `NONE`.
     detail: Option<&'static str>,
-    /// In transactions, where everything costs twice: the member that says which kind of units they are.
+    /// Set only for transactions, which cost double: the response field that reports the units,
+    /// `ReadCapacityUnits` or `WriteCapacityUnits`.
     transacts: Option<&'static str>,
     tables: BTreeMap<String, Used>,
 }
@@ -27,7 +29,7 @@ pub struct Bill {
 #[derive(Debug, Default)]
 struct Used {
     table: f64,
-    /// By the member that lists them, and their names.
+    /// Capacity units per index, keyed by response field (local or global indexes) and index name.
     indexes: BTreeMap<(&'static str, String), f64>,
 }
 
@@ -38,7 +40,7 @@ impl Bill {
         Ok(Bill { detail: detail.filter(|detail| *detail != "NONE"), ..Bill::default() })
     }
 
-    /// The same for a transaction that writes, or that reads.
+    /// Marks the request as a read or write transaction, which doubles its table capacity units.
     pub fn of_transaction(mut self, writes: bool) -> Self {
         self.transacts = Some(if writes { "WriteCapacityUnits" } else { "ReadCapacityUnits" });
         self
@@ -64,13 +66,13 @@ impl Bill {
         *used.indexes.entry((list, index.name.clone())).or_default() += units;
     }
 
-    /// Adds a read of so many bytes.
+    /// Records a read of `bytes` bytes. An eventually consistent read costs half.
     pub fn read(&mut self, table: &Known, index: Option<&Index>, bytes: usize, is_strong: bool) {
         let units = bytes.div_ceil(READ_UNIT_BYTES).max(1) as f64;
         self.add(table, index, if is_strong { units } else { units / 2.0 });
     }
 
-    /// Adds a write.
+    /// Records the capacity units of a write to a table and its indexes.
     pub fn write(&mut self, table: &Known, cost: &Cost) {
         self.add(table, None, cost.table.max(1) as f64);
         for (name, units) in &cost.indexes {
@@ -79,7 +81,8 @@ impl Bill {
         }
     }
 
-    /// A transaction of these tables' items had happened already. That costs as reading them does.
+    /// Records the retry of an already committed transaction, which is charged as one read per
+    /// item.
     pub fn again<'t>(&mut self, tables: impl Iterator<Item = &'t Known>) {
         self.transacts = Some("ReadCapacityUnits");
         tables.for_each(|table| self.read(table, None, 0, true));
@@ -106,7 +109,8 @@ impl Bill {
         })
     }
 
-    /// Adds it to the answer of a request that is about one table.
+    /// Adds `ConsumedCapacity` to the response of a single-table operation, if the client requested
+    /// it.
     pub fn add_to(&self, reply: Reply) -> Reply {
         match self.lines().next() {
             Some(line) => reply.with("ConsumedCapacity", line),
@@ -114,7 +118,8 @@ impl Bill {
         }
     }
 
-    /// Adds it to the answer of a batch or a transaction.
+    /// Adds the per-table `ConsumedCapacity` list to a batch or transaction response, if the client
+    /// requested it.
     pub fn list_in(&self, reply: Reply) -> Reply {
         let lines = self.is_wanted().then(|| self.lines().collect::<Vec<_>>());
         reply.with("ConsumedCapacity", lines)

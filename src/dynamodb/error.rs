@@ -1,8 +1,7 @@
-//! All errors of this API. Each text is one line of the table below, so a change of Amazon's wording is a change
-//! of that line.
+//! DynamoDB error types and messages. Each message is defined once, in the `errors!` table.
 //!
-//! Programs and their tests look for Amazon's phrases, so those are kept to the letter, double spaces included.
-//! Errors that Amazon does not have say what the caller can do.
+//! Applications and their tests match on AWS's messages, so these are reproduced exactly, including
+//! double spaces. Messages that are specific to kinfold suggest a remedy.
 
 use std::fmt::Display;
 
@@ -15,11 +14,12 @@ use crate::reply::Reply;
 
 pub type Result<T> = std::result::Result<T, Error>;
 
-/// The types of errors.
+/// The DynamoDB exception types.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Validation,
-    /// A validation error that depends on the table or the item: in a transaction it is a reason to cancel.
+    /// A validation error that depends on the table schema or the stored item. In a transaction it
+    /// becomes a cancellation reason.
     Misfit,
     Serialization,
     UnknownOperation,
@@ -47,12 +47,12 @@ pub enum Kind {
 pub struct Error {
     pub kind: Kind,
     pub message: String,
-    /// Further members of its JSON.
+    /// Additional fields of the JSON error body.
     pub more: Reply,
 }
 
 impl Kind {
-    /// What SDKs go by.
+    /// Returns the exception name that SDKs use to identify the error.
     pub fn name(self) -> &'static str {
         match self {
             Kind::Validation | Kind::Misfit => "ValidationException",
@@ -79,7 +79,7 @@ impl Kind {
         }
     }
 
-    /// Whether the client is not known, or lacks a right.
+    /// Returns whether this is an authentication or authorization error.
     pub fn is_of_access(self) -> bool {
         use Kind::*;
         matches!(
@@ -109,7 +109,7 @@ impl Kind {
         }
     }
 
-    /// Its name as the reason of one action among several.
+    /// Returns the error code reported for a single action of a transaction or PartiQL batch.
     pub fn code(self) -> &'static str {
         match self {
             Kind::Validation | Kind::Misfit | Kind::Serialization => "ValidationError",
@@ -120,7 +120,7 @@ impl Kind {
 }
 
 impl Error {
-    /// The body of its answer.
+    /// Converts the error into its JSON response body.
     pub fn reply(self) -> Reply {
         let member = match self.kind {
             Kind::Canceled | Kind::Serialization => "Message",
@@ -130,14 +130,15 @@ impl Error {
         self.more.with("__type", name).with(member, self.message)
     }
 
-    /// The same with a further member, which is JSON already.
+    /// Adds a field with an already serialized JSON value to the error body.
     pub fn showing(self, name: &str, json: Option<&str>) -> Self {
         let more = self.more.with_json(name, json);
         Error { more, ..self }
     }
 }
 
-/// Makes a function of each line: its name, what it takes, the type of the error, and the text.
+/// Generates an error constructor from each line: function name, parameters, error kind and message
+/// format.
 macro_rules! errors {
     ($($name:ident($($part:ident),*) $kind:ident $text:literal;)*) => {$(
         pub fn $name($($part: impl Display),*) -> Error {
@@ -148,7 +149,7 @@ macro_rules! errors {
 }
 
 errors! {
-    // The wire.
+    // HTTP and authentication errors.
     malformed(why) Serialization "{why}";
     unknown_operation(target) UnknownOperation "kinfold does not have the operation '{target}'";
     body_too_large() TooLarge "The request is larger than 16 MB";
@@ -164,7 +165,7 @@ errors! {
     throttled(why) Throttling "{why}";
     internal(why) Internal "{why}";
 
-    // Members of requests.
+    // Request parameter errors.
     out_of_bounds(count, errors, all) Validation "{count} validation {errors} detected: {all}";
     breaks(value, place, constraint) Validation "Value {value}at '{place}' failed to satisfy constraint: {constraint}";
     is_null() Validation "Member must not be null";
@@ -176,7 +177,7 @@ errors! {
     required(member) Validation "The parameter '{member}' is required but was not present in the request";
     invalid(why) Validation "One or more parameter values were invalid: {why}";
 
-    // Values.
+    // Attribute value errors.
     no_type() Validation "Supplied AttributeValue is empty, must contain exactly one of the supported datatypes";
     several_types() Validation "Supplied AttributeValue has more than one datatypes set, must contain exactly one of the supported datatypes";
     null_is_false() Validation "One or more parameter values were invalid: Null attribute value types must have the value of true";
@@ -191,7 +192,7 @@ errors! {
     bad_name() Validation "One or more parameter values were invalid: Empty attribute name, or one of more than 65535 bytes";
     item_too_large() Validation "Item size has exceeded the maximum allowed size";
 
-    // Expressions. `member` is the one that has the expression.
+    // Expression errors. `member` is the request parameter that contains the expression.
     mixed(legacy, modern) Validation "Can not use both expression and non-expression parameters in the same request: Non-expression parameters: {{{legacy}}} Expression parameters: {{{modern}}}";
     names_alone() Validation "ExpressionAttributeNames can only be specified when using expressions";
     values_alone(members, are) Validation "ExpressionAttributeValues can only be specified when using expressions: {members} {are} null";
@@ -231,7 +232,7 @@ errors! {
     action_type(action, actual) Validation "One or more parameter values were invalid: {action} action with value is not supported for the type {actual}";
     attribute_twice(name) Validation "One or more parameter values were invalid: Duplicate value in attribute name: {name}";
 
-    // Items.
+    // Item operation errors.
     bad_return_values() Validation "ReturnValues can only be ALL_OLD or NONE";
     no_table() NotFound "Requested resource not found";
     not_yet(why) NotFound "Requested resource not found: {why}";
@@ -255,7 +256,7 @@ errors! {
     outcome_unknown() Internal "No majority of the item's nodes answered in time; the write may still be carried out, so read the item before you write again";
     report_lost() Internal "The write was carried out, but its first answer was lost, and what it returns was too long to be kept; do not send it anew";
 
-    // Batches and transactions.
+    // Batch and transaction errors.
     no_request_items(operation) Validation "The requestItems parameter is required for {operation}";
     too_many_items(operation) Validation "Too many items requested for the {operation} call";
     key_twice() Validation "Provided list of item keys contains duplicates";
@@ -265,7 +266,7 @@ errors! {
     canceled(codes) Canceled "Transaction cancelled, please refer cancellation reasons for specific reasons [{codes}]";
     token_mismatch() TokenMismatch "Request parameters do not match the earlier request with the same ClientRequestToken";
 
-    // Query and Scan.
+    // `Query` and `Scan` errors.
     no_key_condition() Validation "Either the KeyConditions or KeyConditionExpression parameter must be specified in the request.";
     key_operator(operator) Validation "Invalid operator used in KeyConditionExpression: {operator}";
     key_condition_twice() Validation "KeyConditionExpressions must only contain one condition per key";
@@ -287,7 +288,7 @@ errors! {
     no_segment() Validation "The Segment parameter is required but was not present in the request when parameter TotalSegments is present";
     segment_beyond(segment, total) Validation "The Segment parameter is zero-based and must be less than parameter TotalSegments: Segment: {segment} is not less than TotalSegments: {total}";
 
-    // Tables.
+    // Table operation errors.
     no_table_called(name) NotFound "Requested resource not found: Table: {name} not found";
     table_exists(name) InUse "Table already exists: {name}";
     name_taken(name) InUse "Table already exists: {name} is a table of kinfold's own API; choose another name";
@@ -322,7 +323,7 @@ errors! {
     bad_arn(arn) Validation "Invalid TableArn: Invalid ResourceArn provided as input {arn}";
     no_tags_of(arn) AccessDenied "Not authorized to perform: dynamodb:ListTagsOfResource on resource: {arn}";
 
-    // Streams.
+    // DynamoDB Streams errors.
     no_stream(arn) NotFound "Requested resource not found: Stream: {arn} not found";
     no_shard(id) NotFound "Requested resource not found: Shard: {id} does not exist";
     bad_sequence_number() Validation "Invalid SequenceNumber: AT_SEQUENCE_NUMBER and AFTER_SEQUENCE_NUMBER need one of this shard, and the other types take none";
@@ -330,7 +331,7 @@ errors! {
     iterator_expired() ExpiredIterator "Iterator expired. It was created more than 15 minutes ago; get another one with GetShardIterator";
     trimmed() Trimmed "The operation attempted to read past the oldest stream record in a shard";
 
-    // PartiQL.
+    // PartiQL errors.
     bad_statement(why) Validation "Statement wasn't well formed, can't be processed: {why}";
     parameter_count() Validation "Number of parameters in request and statement don't match.";
     bad_set() Validation "A set has one member at least, and all are strings, or numbers, or binaries, each of them once";

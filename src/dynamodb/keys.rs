@@ -1,4 +1,4 @@
-//! From the key attributes of an item to its place in the cluster.
+//! Maps the key attributes of an item to its partition and storage key.
 
 use kinfold_attributes::schema::{Key, MAX_KEY_BYTES, partition_key, sort_key};
 use kinfold_attributes::{Attributes, Value};
@@ -10,7 +10,7 @@ use kinfold_protocol::strict::request::Ask;
 use crate::context::{Known, question};
 use crate::error::{self, Result};
 
-/// Where an item is.
+/// The table, partition and storage key of an item.
 #[derive(Clone, Debug)]
 pub struct Place {
     pub table: Known,
@@ -19,7 +19,7 @@ pub struct Place {
     pub key: ItemKey,
 }
 
-/// Refuses a value that is empty, or too long for a partition key or a sort key.
+/// Fails if a partition key or sort key value is empty or too long.
 pub fn check_length(key: &Key, value: &Value, is_sort_key: bool) -> Result<()> {
     match (value.size(), value) {
         (0, Value::Binary(_)) => Err(error::key_empty("binary", &key.name)),
@@ -31,7 +31,7 @@ pub fn check_length(key: &Key, value: &Value, is_sort_key: bool) -> Result<()> {
 }
 
 impl Place {
-    /// The place of a key, which has the table's key attributes and no others.
+    /// Locates an item by primary key. Fails unless `key` has exactly the table's key attributes.
     pub fn of_key(node: &Node, table: &Known, key: &Attributes) -> Result<Self> {
         let keys = &table.shape().keys;
         match keys.iter().count() == key.len() && keys.iter().all(|it| it.of(key).is_some()) {
@@ -40,7 +40,7 @@ impl Place {
         }
     }
 
-    /// The place of a whole item.
+    /// Locates a full item. Fails if a key attribute is missing or has an invalid type or length.
     pub fn of_item(node: &Node, table: &Known, item: &Attributes) -> Result<Self> {
         let read = |key: &Key, is_sort_key| {
             let value = item.get(&key.name).ok_or_else(|| error::key_missing(&key.name))?;
@@ -60,19 +60,19 @@ impl Place {
         })
     }
 
-    /// A question about the item.
+    /// Builds a request for this item, addressed to its Raft group.
     pub fn ask(&self, ask: Ask) -> StrictItem {
         question(self.partition, self.key.clone(), ask)
     }
 }
 
-/// What an item has of these attributes.
+/// Returns the attributes of `item` that are named in `keys`.
 pub fn only<'k>(item: &Attributes, keys: impl IntoIterator<Item = &'k Key>) -> Attributes {
     let found = |key: &Key| Some((key.name.clone(), item.get(&key.name)?.clone()));
     keys.into_iter().filter_map(found).collect()
 }
 
-/// Whether two of these are the place of one item.
+/// Returns whether any two locations refer to the same item.
 pub fn has_twice<'p>(places: impl Iterator<Item = &'p Place>) -> bool {
     let mut seen = std::collections::BTreeSet::new();
     !places.into_iter().all(|place| seen.insert(&place.key))

@@ -1,25 +1,27 @@
-//! The API of Amazon DynamoDB, on strict tables. `docs/dynamodb.md` says what its clients see.
+//! The Amazon DynamoDB API, implemented on strict tables. `docs/dynamodb.md` describes the
+//! behaviour that clients see.
 //!
-//! A request is checked and parsed at the node that receives it. A write then goes to the leader of its item as
-//! an [edit](kinfold_attributes::edit), where its condition and update meet the newest state.
+//! The node that receives a request parses and validates it. It sends each write as an
+//! [edit](kinfold_attributes::edit) to the item's Raft leader, which evaluates the condition and
+//! the update against the latest state.
 //!
-//! | file | what is in it |
+//! | module | contents |
 //! | --- | --- |
-//! | `wire.rs`, `signature.rs` | HTTP: what makes a request one of this API, who sent it, and the form of answers |
-//! | `operations.rs` | the list of operations |
-//! | `error.rs` | all errors, with their texts |
-//! | `members.rs`, `reply.rs` | the JSON of requests, and of answers |
-//! | `expression/` | expressions and the legacy parameters, as the trees of `kinfold_attributes` |
-//! | `context.rs`, `keys.rs` | what all operations need: tables, rights, the places of items |
-//! | `reads.rs`, `writes.rs`, `batches.rs`, `transactions.rs` | operations on items |
-//! | `query.rs`, `pages.rs` | `Query` and `Scan`, and how their pages are read |
-//! | `cost.rs` | consumed capacity |
-//! | `tables/` | operations on tables |
-//! | `streams.rs` | streams, from a table's history |
-//! | `partiql/` | statements |
+//! | `wire`, `signature` | HTTP request and response format, SigV4 authentication |
+//! | `operations` | dispatch by operation name |
+//! | `error` | error types and messages |
+//! | `params`, `reply` | request parameters and response JSON |
+//! | `expression` | parses expressions and legacy parameters into `kinfold_attributes` syntax trees |
+//! | `context`, `keys` | table lookup, authorization, mapping of keys to partitions |
+//! | `reads`, `writes`, `batches`, `transactions` | item operations |
+//! | `query`, `pages` | `Query`, `Scan` and pagination |
+//! | `cost` | consumed capacity |
+//! | `tables` | table operations |
+//! | `streams` | DynamoDB Streams, backed by the table's change history |
+//! | `partiql` | PartiQL statements |
 //!
-//! Promises: a request that is refused as invalid has changed nothing; a write that an SDK sends again is
-//! carried out once; a change of leaders is waited for.
+//! Guarantees: a request that fails validation has no effect. A write that an SDK retries is
+//! applied only once. Requests wait for a leader election instead of failing immediately.
 
 mod batches;
 mod context;
@@ -51,26 +53,27 @@ use kinfold_node::Node;
 
 use self::tables::counts::Counts;
 
-/// What a node keeps for this API between requests.
+/// Per-node state of the DynamoDB API, shared by all requests.
 struct Service {
     node: Arc<Node>,
     counts: Counts,
     ids: wire::RequestIds,
     signing_keys: signature::SigningKeys,
-    /// Whether the node has been ready.
+    /// Whether the node has been ready at least once since startup.
     is_started: AtomicBool,
-    /// How long a request waits for that, in milliseconds.
+    /// How long a request waits for the node to become ready at startup, in milliseconds.
     start_ms: u64,
 }
 
-/// Begins to serve this API on a node.
+/// Starts the background TTL task and returns the node's DynamoDB request handler.
 pub fn start(node: &Arc<Node>) -> DynamoDb {
     tokio::spawn(tables::expiry::follow(Arc::downgrade(node)));
     serve(node, context::PATIENCE_MS)
 }
 
-/// Serves it on a node that is never ready, because another one takes its place. Each request is refused after half
-/// a second, so that the next attempt of an SDK has a chance to reach that one.
+/// Returns the handler for a placeholder node, which never becomes ready and is replaced by the
+/// real node. Each request is rejected after 500 ms, so that the SDK's retry has a chance to reach
+/// the real node.
 pub fn in_waiting_room(node: &Arc<Node>) -> DynamoDb {
     serve(node, 500)
 }
@@ -90,7 +93,7 @@ fn serve(node: &Arc<Node>, start_ms: u64) -> DynamoDb {
     })
 }
 
-/// What clients are told of a value that is refused.
+/// Returns the DynamoDB error message for an invalid attribute value.
 pub fn in_words(fault: kinfold_attributes::Fault) -> String {
     error::Error::from(fault).message
 }

@@ -1,7 +1,7 @@
-//! The members of a request, and the bounds that the API's model sets for them.
+//! Reads request parameters and validates them against the constraints of the DynamoDB API model.
 //!
-//! Promises: `null` is a member that is missing; an unknown member is ignored, as newer SDKs may send one; a
-//! member of the wrong JSON type is a `SerializationException`.
+//! Guarantees: `null` is treated as absent. Unknown parameters are ignored, because newer SDKs may
+//! send them. A parameter of the wrong JSON type causes a `SerializationException`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -13,10 +13,10 @@ use serde_json::value::RawValue;
 
 use crate::error::{self, Error, Result};
 
-/// How much of a value an error repeats, in characters.
+/// Maximum number of characters of an invalid value that an error message quotes.
 const SHOWN: usize = 1_000;
 
-/// A JSON object, whose members are read when they are asked for.
+/// A JSON object of request parameters, each parsed lazily on access.
 #[derive(Clone, Debug, Default, Deserialize)]
 pub struct Members<'j>(#[serde(borrow)] BTreeMap<String, &'j RawValue>);
 
@@ -25,7 +25,7 @@ impl<'j> Members<'j> {
         serde_json::from_slice(body).map_err(error::malformed)
     }
 
-    /// A member's JSON.
+    /// Returns a parameter's raw JSON, or `None` if it is absent or `null`.
     pub fn json(&self, name: &str) -> Option<&'j str> {
         let json = self.0.get(name).map(|member| member.get());
         json.filter(|json| *json != "null")
@@ -56,7 +56,7 @@ impl<'j> Members<'j> {
         self.get(name)
     }
 
-    /// An item or a key.
+    /// Parses a parameter as an attribute map (an item or a key). Returns `None` if it is absent.
     pub fn item(&self, name: &str) -> Result<Option<Attributes>> {
         let item = self.json(name).map(|it| json::read_item(it.as_bytes()));
         Ok(item.transpose()?)
@@ -67,14 +67,15 @@ impl<'j> Members<'j> {
         Ok(value.transpose()?)
     }
 
-    /// A list of values; empty if it is missing.
+    /// Parses a parameter as a list of attribute values. Returns an empty list if it is absent.
     pub fn values(&self, name: &str) -> Result<Vec<Value>> {
         let all: Vec<&RawValue> = self.get(name)?.unwrap_or_default();
         let read = |value: &&RawValue| Ok(json::read_value(value.get().as_bytes())?);
         all.iter().map(read).collect()
     }
 
-    /// The table of a request about items, by its name or ARN. A wrong one is reported alone.
+    /// Returns the table name from `TableName`, which may be an ARN. An invalid name is reported on
+    /// its own, without other validation errors.
     pub fn table(&self) -> Result<String> {
         let name = self.text("TableName")?;
         let mut bounds = Bounds::default();
@@ -84,7 +85,7 @@ impl<'j> Members<'j> {
     }
 }
 
-/// Checks the name of a table, or takes it from an ARN.
+/// Validates a table name, after extracting it from the ARN if `name` is one.
 pub fn table_name(name: &str, place: &str) -> Result<String> {
     let name = table_of_arn(name).unwrap_or(name);
     let mut bounds = Bounds::default();
@@ -95,25 +96,28 @@ pub fn table_name(name: &str, place: &str) -> Result<String> {
     bounds.done().map(|()| name.to_owned())
 }
 
-/// The name of the table in an ARN. Region and account do not count.
+/// Returns the table name in an ARN, ignoring region and account. Returns `None` if `arn` is not a
+/// table ARN.
 pub fn table_of_arn(arn: &str) -> Option<&str> {
-    // Answers to batches repeat it as it is.
+    // Batch responses echo the ARN unescaped, so it must not contain characters that need JSON
+    // escaping.
     let is_plain =
         |rest: &&str| rest.bytes().all(|it| it.is_ascii_graphic() && !b"\"\\".contains(&it));
     let resource = arn.strip_prefix("arn:").filter(is_plain)?.splitn(5, ':').nth(4)?;
     resource.strip_prefix("table/")?.split('/').next()
 }
 
-/// Collects the members that are out of their bounds, so that one error names them all.
+/// Collects parameter constraint violations, so that a single error reports all of them.
 #[derive(Debug, Default)]
 pub struct Bounds {
     broken: Vec<String>,
-    /// Where in the request the members are, like `keySchema.1.member.`.
+    /// Path of the nested object being validated, such as `keySchema.1.member.`.
     pub within: String,
 }
 
 impl Bounds {
-    /// Notes that a value breaks a constraint. `place` may be a member's name, whose first letter is made small.
+    /// Records that `value` violates `constraint`. The first letter of `param_path` is lowercased
+    /// in the message.
     pub fn add(&mut self, value: Option<impl Display>, place: &str, constraint: Error) {
         let shown = |value: String| format!("'{}' ", value.chars().take(SHOWN).collect::<String>());
         let value = value.map_or("null ".to_owned(), |value| shown(value.to_string()));
@@ -122,7 +126,7 @@ impl Bounds {
         self.broken.push(error::breaks(value, place, constraint.message).message);
     }
 
-    /// The same in the form that some operations have, without the value.
+    /// Records a constraint violation without quoting the value, as AWS does for some operations.
     pub fn add_unshown(&mut self, place: &str, constraint: Error) {
         self.broken.push(error::breaks("", place, constraint.message).message);
     }
@@ -133,7 +137,8 @@ impl Bounds {
         }
     }
 
-    /// Reads a member that is one of these words.
+    /// Reads an optional enum parameter. Records a violation and returns `None` if its value is not
+    /// in `allowed`.
     pub fn word(
         &mut self,
         members: &Members<'_>,
@@ -150,7 +155,7 @@ impl Bounds {
         Ok(word)
     }
 
-    /// Reads a member that is a whole number.
+    /// Reads an optional integer parameter and records a violation if it is outside `range`.
     pub fn number(
         &mut self,
         members: &Members<'_>,
@@ -170,7 +175,7 @@ impl Bounds {
         }
     }
 
-    /// Reads a text that has to be there.
+    /// Reads a required string parameter and checks its length.
     pub fn text(
         &mut self,
         members: &Members<'_>,
@@ -185,7 +190,7 @@ impl Bounds {
         Ok(text.unwrap_or_default())
     }
 
-    /// Reads a list of objects that has to be there.
+    /// Reads a required list of objects and checks its length.
     pub fn list<'j>(
         &mut self,
         members: &Members<'j>,
@@ -200,7 +205,7 @@ impl Bounds {
         Ok(list.unwrap_or_default())
     }
 
-    /// Checks the name of a table or an index.
+    /// Checks the characters and length of a table or index name.
     pub fn name(&mut self, place: &str, name: &str) {
         let fits = |byte: u8| byte.is_ascii_alphanumeric() || b"_.-".contains(&byte);
         if !name.bytes().all(fits) {
@@ -209,7 +214,7 @@ impl Bounds {
         self.length(place, name, name.len(), 3..=255);
     }
 
-    /// Has `read` read the members of an object that lies at this place.
+    /// Runs `read` on a nested object, prefixing the paths of its violations with `param_path`.
     pub fn at<T>(&mut self, place: impl Display, read: impl FnOnce(&mut Self) -> T) -> T {
         let outside = self.within.len();
         self.within += &format!("{place}.");
@@ -218,7 +223,7 @@ impl Bounds {
         read
     }
 
-    /// Refuses the request if anything was out of its bounds.
+    /// Returns a `ValidationException` that lists all recorded violations, if there are any.
     pub fn done(self) -> Result<()> {
         let all = self.broken.join("; ");
         match self.broken.len() {
@@ -229,7 +234,7 @@ impl Bounds {
     }
 }
 
-/// A JSON list as an error repeats it.
+/// Truncates a JSON list for use in an error message.
 pub fn shortened(list: &str) -> String {
     match list.char_indices().nth(SHOWN / 2) {
         Some((end, _)) => format!("{}...]", &list[..end]),

@@ -1,4 +1,5 @@
-//! The operations of this API, by their names. All others are an `UnknownOperationException`.
+//! The dispatch table of supported DynamoDB operations. Any other name causes an
+//! `UnknownOperationException`.
 
 use std::pin::Pin;
 
@@ -12,7 +13,7 @@ use crate::{batches, partiql, query, reads, streams, transactions, writes};
 type Answering<'a> = Pin<Box<dyn Future<Output = Result<Reply>> + Send + 'a>>;
 
 pub struct Operation {
-    /// As in `X-Amz-Target`, and in the metrics.
+    /// The operation name, as used in `X-Amz-Target` and in metric labels.
     pub name: &'static str,
     pub answer: for<'a> fn(&'a Context<'a>, &'a Members<'a>) -> Answering<'a>,
 }
@@ -24,7 +25,7 @@ macro_rules! operations {
     }),*]};
 }
 
-/// Those that are asked for most come first.
+/// The item and table operations. Lookup is linear, so the most frequent ones come first.
 const OF_TABLES: &[Operation] = operations![
     GetItem reads::get_item,
     PutItem writes::put_item,
@@ -62,7 +63,7 @@ const OF_STREAMS: &[Operation] = operations![
 ];
 
 impl Operation {
-    /// The operation that an `X-Amz-Target` names.
+    /// Returns the operation named by an `X-Amz-Target` header, or `None` if it is not supported.
     pub fn of(target: &str) -> Option<&'static Self> {
         let (all, name) = match target.split_once('.')? {
             ("DynamoDB_20120810", name) => (OF_TABLES, name),

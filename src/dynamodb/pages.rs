@@ -1,10 +1,10 @@
-//! Reads one page of a table or an index, for `Query`, `Scan` and `SELECT`.
+//! Paginated reads of a table or secondary index, for `Query`, `Scan` and PartiQL `SELECT`.
 //!
-//! An index holds the keys of its items, which are then read themselves. So an item is always shown as it is,
-//! and one whose entry is out of date is left out.
+//! Index entries hold primary keys, and the items are then fetched from the table. Results
+//! therefore show the current item, and stale index entries are skipped.
 //!
-//! Promises: items come in one order, in which each has a place that follows from its key attributes alone, so
-//! a page can go on after any key; a page ends after its limit, or 1 MB, or [`MAX_PAGE`].
+//! Guarantees: the order of items depends only on their key attributes, so pagination can resume
+//! after any key. A page ends at its item limit, at 1 MB, or after [`MAX_PAGE_DURATION`].
 
 use std::ops::{Bound, RangeInclusive};
 use std::time::Duration;
@@ -26,28 +26,31 @@ use crate::error::{self, Result};
 use crate::keys::{Place, check_length, only};
 use crate::reads::{attributes, found};
 
-/// After how many bytes of items a page ends.
+/// A page ends once its items reach this size, in bytes.
 pub const MAX_BYTES: usize = 1 << 20;
-/// After how long a page ends that has read something, so that the client's own timeout does not.
+/// A page that has read at least one item ends after this long, so that the client does not time
+/// out.
 const MAX_PAGE: Duration = Duration::from_secs(2);
-/// How many bytes of rows are asked for at a time, of all partitions together: about a page, as JSON.
+/// Bytes of rows requested per round, summed over all partitions. This is about one page in JSON
+/// form.
 const ROUND_BYTES: u32 = 2 << 20;
-/// How many partitions are asked at a time at most, while they turn out to have little.
+/// Maximum number of partitions scanned in parallel. Parallelism grows up to this limit while
+/// partitions return few rows.
 const MAX_TOGETHER: u32 = 64;
-/// How many items of an index are read at a time: 25 MB, if each is as large as it can be.
+/// Number of items fetched at once for index entries. At the maximum item size, a batch is 25 MB.
 const AT_ONCE: usize = 64;
-/// In how many steps the ring is cut into segments.
+/// Resolution of the hash ring positions that are used to divide a scan into segments.
 const STEPS: u32 = 1 << 31;
 
-/// A table, or one of its indexes.
+/// The table or secondary index that a query or scan reads.
 #[derive(Clone, Debug)]
 pub struct Source {
     pub table: Known,
-    /// The index as the schema has it, and as nodes keep it.
+    /// The index's schema definition and storage layout, or `None` when reading the table itself.
     index: Option<(Index, kept::Index)>,
 }
 
-/// Which items of one partition key are wanted.
+/// A parsed key condition: one partition key, with an optional sort key prefix or range.
 #[derive(Clone, Debug)]
 pub struct Wanted {
     pub partition: Value,
@@ -56,42 +59,43 @@ pub struct Wanted {
     pub high: Bound<Value>,
 }
 
-/// What is to be read.
+/// The state of a query or scan that is read page by page.
 #[derive(Clone, Debug)]
 pub struct Reading<'s> {
     source: &'s Source,
     partitions: RangeInclusive<u32>,
     range: KeyRange,
-    /// The row in the first partition after which it begins.
+    /// The exclusive start row within the first remaining partition.
     after: Option<ItemKey>,
-    /// Which of how many segments.
+    /// The segment index and total segment count of a parallel scan.
     segment: Option<(u64, u64)>,
     pub reverse: bool,
     pub limit: usize,
-    /// Whether an index gives whole items, and not only what it shows of them.
+    /// Whether an index read returns all attributes instead of only the projected ones.
     pub is_whole: bool,
-    /// Whether the requests of clients go before it.
+    /// Whether to read at background priority, behind client requests.
     pub background: bool,
 }
 
 #[derive(Debug, Default)]
 pub struct Page {
-    /// Each with the time at which it ends.
+    /// The page's items, each with its expiry time in microseconds since the Unix epoch.
     pub items: Vec<(Attributes, Option<u64>)>,
     pub bytes: usize,
-    /// The key attributes of the last item that was read.
+    /// The key attributes of the last item read, for `LastEvaluatedKey`.
     pub last: Option<Attributes>,
-    /// Whether it ended before the end of what is to be read.
+    /// Whether the page stopped at a limit, so that more items may follow.
     pub is_cut: bool,
 }
 
 impl Wanted {
-    /// All items of a partition key.
+    /// Returns a condition that matches all items with this partition key.
     pub fn all(partition: Value) -> Self {
         Wanted { partition, prefix: None, low: Bound::Unbounded, high: Bound::Unbounded }
     }
 
-    /// The first sort key, and the one before which they end. `next` gives what comes right after one.
+    /// Converts the sort key bounds into an inclusive start and an exclusive end. `successor`
+    /// returns the next greater key.
     fn limits<T>(
         &self,
         key: impl Fn(&Value) -> Option<T>,
@@ -108,12 +112,13 @@ impl Wanted {
 }
 
 impl Source {
-    /// A table itself.
+    /// Returns a target that reads the table itself rather than an index.
     pub fn of(table: Known) -> Self {
         Source { table, index: None }
     }
 
-    /// A table, or the index of this name if it has entries for all items.
+    /// Returns a target for the table or the named index. Fails if the index does not exist or is
+    /// still backfilling.
     pub async fn open(node: &Node, table: Known, index: Option<&str>) -> Result<Self> {
         let Some(name) = index else {
             return Ok(Source::of(table));
@@ -133,22 +138,24 @@ impl Source {
         self.index.as_ref().map(|(index, _)| index)
     }
 
-    /// The index, if its entries lie elsewhere than their items.
+    /// Returns the index if it is a global secondary index, otherwise `None`.
     pub fn global(&self) -> Option<&Index> {
         self.index().filter(|index| !index.is_local)
     }
 
-    /// The keys by which it is ordered.
+    /// Returns the key schema of the index or table being read.
     pub fn keys(&self) -> &Keys {
         self.index().map_or(&self.table.shape().keys, |index| &index.keys)
     }
 
-    /// The attributes that say where an item is in it.
+    /// Returns the attributes that determine an item's position in the results: the index key and
+    /// the primary key.
     fn key_of(&self, item: &Attributes) -> Attributes {
         only(item, self.keys().iter().chain(self.table.shape().keys.iter()))
     }
 
-    /// How far round the ring a row lies, in [`STEPS`]. `key` is that of its item.
+    /// Returns a row's position on the hash ring, below [`RING_POSITIONS`]. `key` is the primary
+    /// key of the row's item.
     fn step_of(&self, row: &ItemKey, key: &ItemKey) -> u64 {
         u64::from(match self.global() {
             Some(_) => kept::home(row, STEPS).0,
@@ -156,7 +163,7 @@ impl Source {
         })
     }
 
-    /// The items of one partition key.
+    /// Returns a paginator over the items that match a key condition.
     pub fn query(&self, node: &Node, wanted: &Wanted) -> Reading<'_> {
         let (table, partition_key) = (&self.table, partition_key(&wanted.partition));
         let mut partition = node.partition(&table.name, &partition_key);
@@ -190,8 +197,8 @@ impl Source {
         Reading { partitions: partition.0..=partition.0, range, ..self.scan(node, None) }
     }
 
-    /// All items, or those of one of several segments. A segment is an arc of the ring, so it holds the same
-    /// items whichever nodes come and go.
+    /// Returns a paginator over all items, or over one segment of a parallel scan. A segment is a
+    /// range of the hash ring, so membership changes do not affect it.
     pub fn scan(&self, node: &Node, segment: Option<(u64, u64)>) -> Reading<'_> {
         let (count, (nth, total)) =
             (u64::from(node.partition_count().max(1)), segment.unwrap_or((0, 1)));
@@ -214,7 +221,8 @@ impl Source {
 }
 
 impl Reading<'_> {
-    /// Begins after the item that has this key, or would have it.
+    /// Resumes after `key` (`ExclusiveStartKey`), which need not exist. Fails if the key is invalid
+    /// or outside the range or segment.
     pub fn begin_after(&mut self, node: &Node, key: &Attributes) -> Result<()> {
         let source = self.source;
         let place = Place::of_item(node, &source.table, key).ok();
@@ -250,7 +258,7 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// Reads a page. The next call reads the next one.
+    /// Reads the next page and advances the paginator.
     pub async fn page(&mut self, node: &Node) -> Result<Page> {
         let (begun, mut page, mut together) = (Instant::now(), Page::default(), 4);
         while !self.partitions.is_empty() {
@@ -276,7 +284,8 @@ impl Reading<'_> {
                 }
                 self.after = reached;
                 if self.after.is_some() {
-                    // What the later partitions said has to wait for the rest of this one.
+                    // This partition has more rows. Discard the responses of later partitions to
+                    // keep the results in order.
                     together = 1;
                     break;
                 }
@@ -286,7 +295,8 @@ impl Reading<'_> {
         Ok(page)
     }
 
-    /// The question for the rest of a partition, which is one of several that are asked together.
+    /// Builds the scan request for the rest of `partition`. The byte budget is split among the
+    /// `parallelism` partitions of this round.
     fn list(&self, partition: u32, left: usize, together: u32) -> Ask {
         let together = together.min(self.partitions.end() - self.partitions.start() + 1);
         let after = self.after.iter().filter(|_| partition == *self.partitions.start());
@@ -300,7 +310,7 @@ impl Reading<'_> {
         })
     }
 
-    /// Adds the items of these rows to a page, until it is full.
+    /// Appends the items of `rows` to `page`, stopping when the page is full.
     async fn take(&mut self, node: &Node, rows: &[(ItemKey, Item)], page: &mut Page) -> Result<()> {
         let source = self.source;
         for ((row, _), found) in rows.iter().zip(self.items_of(node, rows).await?) {
@@ -326,7 +336,7 @@ impl Reading<'_> {
         Ok(())
     }
 
-    /// The item of each row, with its key; none where the entry of an index is out of date.
+    /// Resolves each row to its primary key and item. A stale index entry yields `None`.
     async fn items_of(
         &self,
         node: &Node,

@@ -1,7 +1,7 @@
 //! `Query` and `Scan`.
 //!
-//! Promises: `Limit` and the size of a page count what is read, before the filter, so a page may be empty
-//! although more follows.
+//! Guarantees: `Limit` and the page size limit apply before the filter, so a page may be empty even
+//! though more items follow.
 
 use std::ops::Bound::{Excluded, Included};
 
@@ -23,10 +23,10 @@ use crate::reply::Reply;
 
 const SELECTS: [&str; 4] =
     ["SPECIFIC_ATTRIBUTES", "COUNT", "ALL_ATTRIBUTES", "ALL_PROJECTED_ATTRIBUTES"];
-/// The most segments of a scan.
+/// Maximum `TotalSegments` of a parallel scan.
 const MAX_SEGMENTS: i64 = 1_000_000;
 
-/// What `Query`, `Scan` and `SELECT` have in common.
+/// The parameters common to `Query`, `Scan` and PartiQL `SELECT`.
 #[derive(Debug, Default)]
 pub struct Listing {
     pub table: String,
@@ -40,7 +40,7 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Reads the members that both operations have, but for the expressions.
+    /// Reads the parameters that `Query` and `Scan` share, except for the expressions.
     fn of(request: &Members<'_>, bounds: &mut Bounds) -> Result<Self> {
         let (table, index) = (request.table()?, request.text("IndexName")?);
         index.iter().for_each(|name| bounds.name("indexName", name));
@@ -53,7 +53,8 @@ impl Listing {
         })
     }
 
-    /// Reads the rest. `filter` is the legacy parameter for that.
+    /// Reads the start key, filter and projection, and checks them against `Select`.
+    /// `legacy_filter` names the legacy filter parameter.
     fn complete(
         &mut self,
         request: &Members<'_>,
@@ -77,7 +78,8 @@ impl Listing {
         }
     }
 
-    /// The table or index that is read.
+    /// Looks up the table or index to read. Fails if the request uses an option that a global index
+    /// does not support.
     pub async fn source(&self, context: &Context<'_>) -> Result<Source> {
         let table = context.table(&self.table, Action::Read)?;
         let source = Source::open(context.node, table, self.index.as_deref()).await?;
@@ -90,7 +92,8 @@ impl Listing {
         }
     }
 
-    /// Reads a page, and counts it. `partition` is the partition key, if it is about one.
+    /// Authorizes and reads one page, and records its rate limit usage and consumed capacity.
+    /// `partition` is the partition key of a query, or `None` for a scan.
     pub async fn read(
         &mut self,
         context: &Context<'_>,
@@ -106,7 +109,7 @@ impl Listing {
             reading.begin_after(context.node, &key)?;
         }
         reading.limit = self.limit.map_or(usize::MAX, |limit| limit as usize);
-        // A local index fetches from its table what it lacks.
+        // A local index can fetch non-projected attributes from its table.
         let asks_for_more =
             self.select == Some("ALL_ATTRIBUTES") || self.showing.projection.is_some();
         reading.is_whole = source.global().is_none() && asks_for_more;
@@ -117,7 +120,7 @@ impl Listing {
         Ok(page)
     }
 
-    /// The items of a page that pass the filter.
+    /// Returns the items of `page` that match the filter expression.
     pub fn passing<'p>(&'p self, page: &'p Page) -> impl Iterator<Item = &'p Attributes> {
         let items = page.items.iter().map(|(item, _)| item);
         items.filter(|item| self.filter.as_ref().is_none_or(|filter| filter.holds(item)))
@@ -134,8 +137,8 @@ impl Listing {
     }
 }
 
-/// The attribute that one part of a key condition is about, and which of its values it wants: their beginning
-/// and limits, in a [`Wanted`] whose partition key is the first value of that part.
+/// Parses one predicate of a key condition into its attribute name and value range. The `partition`
+/// field of the returned [`KeyCondition`] holds the predicate's first operand.
 pub fn key_part(part: &Condition) -> Result<(&str, Wanted)> {
     use Comparison::*;
     use Operand::{Path, Value};
@@ -172,12 +175,12 @@ pub fn key_part(part: &Condition) -> Result<(&str, Wanted)> {
     Ok((&path.attribute, wanted))
 }
 
-/// Whether a part of a key condition wants one value.
+/// Returns whether a key predicate matches exactly one value.
 pub fn is_equality(part: &Wanted) -> bool {
     matches!(&part.low, Included(_)) && part.low == part.high
 }
 
-/// What the parts of a key condition want of a table or an index with these keys.
+/// Validates key predicates against the key schema and combines them into one key condition.
 pub fn wanted(mut parts: Vec<(&str, Wanted)>, keys: &Keys) -> Result<Wanted> {
     let mut found = Vec::new();
     for (key, sorts) in keys.iter().zip([false, true]) {

@@ -1,7 +1,7 @@
-//! Reads of single items: `GetItem`, and each key of a batch or a transaction.
+//! Point reads: `GetItem`, and the individual keys of a batch or transaction.
 //!
-//! Promises: every read sees all writes that were answered before it began, whatever `ConsistentRead` says.
-//! That only decides what it is said to cost.
+//! Guarantees: every read is linearizable. `ConsistentRead` only affects the reported consumed
+//! capacity.
 
 use kinfold_api::access::shares::usage;
 use kinfold_attributes::path::{Path, project};
@@ -17,7 +17,7 @@ use crate::keys::Place;
 use crate::members::{Bounds, Members};
 use crate::reply::Reply;
 
-/// How items are to be shown.
+/// The projection and `ConsistentRead` setting of a read.
 #[derive(Clone, Debug, Default)]
 pub struct Showing {
     pub projection: Option<Vec<Path>>,
@@ -33,7 +33,8 @@ impl Showing {
         Ok(Showing { projection, is_strong: request.get("ConsistentRead")?.unwrap_or(false) })
     }
 
-    /// The JSON of what was found at a place, if anything was. Counts the read.
+    /// Returns the projected JSON of an item, or `None` if it was not found. Records the read's
+    /// rate limit usage and consumed capacity.
     pub fn show(
         &self,
         context: &Context<'_>,
@@ -52,7 +53,7 @@ impl Showing {
         Ok(item.map(|item| self.projected(&item)))
     }
 
-    /// The JSON of what the client wants to see of an item.
+    /// Applies the projection to `item` and serializes the result.
     pub fn projected(&self, item: &Attributes) -> String {
         match &self.projection {
             Some(paths) => json::write_item(&project(item, paths)),
@@ -61,13 +62,13 @@ impl Showing {
     }
 }
 
-/// The attributes of a stored item.
+/// Decodes the attributes of a stored item.
 pub fn attributes(item: &Item) -> Result<Attributes> {
     let unreadable = |why| error::internal(format_args!("a stored item cannot be read: {why:?}"));
     json::read_item(&item.value).map_err(unreadable)
 }
 
-/// The item in the answer to a read.
+/// Extracts the item from a read response. Returns `None` if the item does not exist.
 pub fn found(response: Response) -> Result<Option<Item>> {
     match response {
         Response::Item(item) => Ok(item),
@@ -76,7 +77,7 @@ pub fn found(response: Response) -> Result<Option<Item>> {
 }
 
 impl Context<'_> {
-    /// The place of an item that the client may read.
+    /// Locates an item and checks the caller's read permission and rate limits.
     pub fn readable(&self, table: &str, key: &Attributes) -> Result<Place> {
         let table = self.table(table, Action::Read)?;
         let place = Place::of_key(self.node, &table, key)?;

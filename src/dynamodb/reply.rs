@@ -1,26 +1,26 @@
-//! The JSON of answers. Items are JSON already, and are put in as they are.
+//! Builds JSON response bodies. Stored items are already JSON and are embedded without parsing.
 
 use kinfold_attributes::{Attributes, json};
 use serde::Serialize;
 
-/// A JSON object, without its brackets.
+/// A JSON object builder. Holds the serialized fields without the enclosing braces.
 #[derive(Clone, Debug, Default)]
 pub struct Reply(String);
 
 impl Reply {
-    /// An object with one member.
+    /// Creates an object with a single field.
     pub fn of(name: &str, value: impl Serialize) -> Self {
         Reply::default().with(name, value)
     }
 
-    /// Adds a member, unless it is null: SDKs expect what is not there to be missing.
+    /// Adds a field unless its value is null, because SDKs expect absent values to be omitted.
     pub fn with(self, name: &str, value: impl Serialize) -> Self {
         let json = serde_json::to_string(&value).expect("its keys are texts");
         self.with_json(name, Some(&*json).filter(|json| *json != "null"))
     }
 
-    /// Adds a member that is JSON already, if there is one. Names never need escapes: they are those of the
-    /// API, of tables or of indexes.
+    /// Adds a field with an already serialized value, unless `json` is `None`. `name` is not
+    /// escaped: it is always an API field, table or index name.
     pub fn with_json(mut self, name: &str, json: Option<impl AsRef<str>>) -> Self {
         if let Some(json) = json {
             let comma = if self.0.is_empty() { "" } else { "," };
@@ -38,7 +38,7 @@ impl Reply {
         self.with_json(name, Some(object.json()))
     }
 
-    /// Adds a list of what is JSON already.
+    /// Adds an array field whose elements are already serialized.
     pub fn with_list(self, name: &str, all: impl IntoIterator<Item = String>) -> Self {
         let all: Vec<String> = all.into_iter().collect();
         self.with_json(name, Some(format!("[{}]", all.join(","))))
@@ -50,12 +50,12 @@ impl Reply {
     }
 }
 
-/// A time as this API has it: seconds since the Unix epoch, with a fraction.
+/// Converts microseconds since the Unix epoch into DynamoDB's timestamp format, fractional seconds.
 pub fn seconds(at_us: u64) -> f64 {
     (at_us / 1_000) as f64 / 1e3
 }
 
-/// A time in RFC 3339, with milliseconds.
+/// Formats microseconds since the Unix epoch as RFC 3339, with millisecond precision.
 pub fn date(at_us: u64) -> String {
     let at = std::time::UNIX_EPOCH + std::time::Duration::from_micros(at_us);
     humantime::format_rfc3339_millis(at).to_string()

@@ -1,7 +1,8 @@
-//! Signature Version 4 of AWS, by which a client proves its key.
+//! Request authentication with AWS Signature Version 4 (SigV4).
 //!
-//! Promises: the signature covers the body as this node has received it; any region is taken; on an open
-//! cluster nothing is checked; comparing signatures takes the same time wherever they differ.
+//! Guarantees: the signature is verified against the body that this node received, using a
+//! constant-time comparison. Any region is accepted. With authentication off, signatures are not
+//! checked.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -24,24 +25,27 @@ use crate::reply::date;
 use crate::wire::header;
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-/// How far the time of a signature may be from the cluster's, in microseconds.
+/// Maximum difference between a signature's timestamp and cluster time, in microseconds.
 const MAX_SKEW_US: u64 = 15 * 60 * 1_000_000;
-/// The region of clients that name none.
+/// The AWS region assumed when a request does not specify one.
 const USUAL_REGION: &str = "us-east-1";
 
-/// How many signing keys a node keeps, some 300 bytes each. A client has one for a day.
+/// Maximum number of cached signing keys, about 300 bytes each. A client's signing key changes
+/// daily.
 const MAX_SIGNING_KEYS: usize = 4_096;
-/// The longest credential whose signing key is kept: the region is the client's to choose.
+/// Maximum length of a credential whose signing key is cached. The bound is needed because the
+/// client chooses the region name.
 const MAX_KEPT_BYTES: usize = 128;
 
-/// The keys that have signed requests, by their credentials. Deriving one takes longer than all the rest of a
-/// signature's check.
+/// Caches SigV4 signing keys by credential. Key derivation costs more than the rest of signature
+/// verification.
 #[derive(Default)]
 pub struct SigningKeys(RwLock<Derived>);
 
 #[derive(Default)]
 struct Derived {
-    /// They count for this catalog only, so that a revoked key is gone at once.
+    /// The catalog that the cached keys are valid for. Any catalog change invalidates the cache, so
+    /// revocation takes effect immediately.
     catalog: Weak<Catalog>,
     keys: BTreeMap<String, (KeyId, Hmac<Sha256>)>,
 }
@@ -65,7 +69,8 @@ impl SigningKeys {
     }
 }
 
-/// A part of the signature, from the `Authorization` header or else from the query.
+/// Returns a SigV4 parameter from the `Authorization` header, or from the query string if there is
+/// no such header. Returns `None` if it is missing.
 fn part<'c>(call: &Call<'c>, name: &str) -> Option<Cow<'c, str>> {
     let value = |part: &'c str| part.strip_prefix(name)?.strip_prefix('=');
     if let Some(authorization) = header(call, "authorization") {
@@ -80,7 +85,7 @@ fn part<'c>(call: &Call<'c>, name: &str) -> Option<Cow<'c, str>> {
     Some(percent_decode_str(found).decode_utf8_lossy())
 }
 
-/// The region that the client takes itself to be in.
+/// Returns the region in the request's credential scope, or the default region.
 pub fn region(call: &Call<'_>) -> String {
     let credential = part(call, "Credential").unwrap_or_default();
     let is_name = |region: &&str| region.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
@@ -88,7 +93,8 @@ pub fn region(call: &Call<'_>) -> String {
     region.unwrap_or(USUAL_REGION).to_owned()
 }
 
-/// The client that has signed the request; none where clients need not say who they are.
+/// Returns the caller that signed the request. Returns `None` if authentication is off, or if the
+/// signature is invalid and authentication is not enforced.
 pub fn signer<'c>(service: &Service, call: &Call<'c>, body: &[u8]) -> Result<Option<Caller<'c>>> {
     let caller = call.caller;
     if caller.is_anyone() {
@@ -101,7 +107,7 @@ pub fn signer<'c>(service: &Service, call: &Call<'c>, body: &[u8]) -> Result<Opt
     }
 }
 
-/// The key with which the request is signed.
+/// Verifies the request's signature and returns the id of the access key that signed it.
 fn proven(service: &Service, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
     let authorization = header(call, "authorization");
     let query = call.parts.uri.query().unwrap_or_default();
@@ -150,7 +156,7 @@ fn proven(service: &Service, call: &Call<'_>, body: &[u8]) -> Result<KeyId> {
     Ok(id)
 }
 
-/// The key of this id, and what signs for it within a scope of these steps.
+/// Looks up the access key `id` and derives its SigV4 signing key for the credential scope.
 fn derive(node: &Node, call: &Call<'_>, id: &str, steps: &[&str]) -> Result<(KeyId, Hmac<Sha256>)> {
     let known = KeyId::from_aws(id).and_then(|id| Some((id, call.caller.signing_secret(id)?)));
     let (id, secret) = known.ok_or_else(|| match node.readiness() {
@@ -164,7 +170,7 @@ fn derive(node: &Node, call: &Call<'_>, id: &str, steps: &[&str]) -> Result<(Key
     Ok((id, steps.iter().fold(first, next)))
 }
 
-/// The request in the form that is signed, with the headers that are named.
+/// Builds the SigV4 canonical request, including the headers listed in `signed_headers`.
 fn canonical(call: &Call<'_>, signed: &str, body: &[u8]) -> String {
     let query = call.parts.uri.query().unwrap_or_default().split('&');
     let is_signed = |it: &&str| !it.is_empty() && !it.starts_with("X-Amz-Signature=");
@@ -187,7 +193,8 @@ fn canonical(call: &Call<'_>, signed: &str, body: &[u8]) -> String {
     text
 }
 
-/// A time like `20270131T120000Z`, in microseconds since the Unix epoch.
+/// Parses a timestamp such as `20270131T120000Z` into microseconds since the Unix epoch. Returns
+/// `None` if it is malformed.
 fn point(time: &str) -> Option<u64> {
     if time.len() != 16 || !time.is_ascii() {
         return None;

@@ -1,10 +1,11 @@
-//! Streams: a table's history, read shard by shard.
+//! DynamoDB Streams, served from a table's change history.
 //!
-//! A shard is a partition of the ring. Its group keeps its history wherever its members move, so a shard never
-//! ends or splits. A sequence number is a record's place among the versions of its group, and its second.
+//! Each shard is one ring partition. The partition's Raft group retains its history across
+//! membership changes, so shards never close or split. A sequence number consists of the record's
+//! version within its group and its timestamp in seconds.
 //!
-//! Promises: the records of an item come once, and in order; a write that changes nothing has none; any node
-//! goes on with an iterator of any other.
+//! Guarantees: each item's records are delivered once and in order. A write that changes nothing
+//! produces no record. A shard iterator is valid on every node.
 
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
@@ -29,18 +30,18 @@ use crate::reply::{Reply, date};
 use crate::signature::region;
 use crate::tables::describe::key_schema;
 
-/// The most records of a page, and about how many bytes.
+/// Maximum number of records in a `GetRecords` response.
 const MAX_RECORDS: i64 = 1_000;
 const MAX_BYTES: u32 = 1 << 20;
-/// The most streams or shards that a client can ask for at a time.
+/// Maximum `Limit` of `ListStreams` and `DescribeStream`.
 const MAX_LISTED: i64 = 100;
-/// For how long an iterator is good, in microseconds. A reader that comes later goes on by a sequence number,
-/// and so learns if records are gone.
+/// Lifetime of a shard iterator, in microseconds. A slower reader has to resume from a sequence
+/// number, which reveals whether records were trimmed.
 const ITERATOR_US: u64 = 15 * 60 * 1_000_000;
-/// How many digits of a sequence number are the second.
+/// Number of trailing digits of a sequence number that hold the timestamp in seconds.
 const SECOND_DIGITS: usize = 10;
 
-/// Where a reader is.
+/// A reader's position in a shard. Clients see it as an opaque base64 string.
 #[derive(Serialize, Deserialize)]
 struct Cursor {
     stream: String,
@@ -59,12 +60,13 @@ impl Cursor {
     }
 }
 
-/// What tells a table's streams apart.
+/// Returns the `StreamLabel`: the stream's creation time, which distinguishes it from the table's
+/// other streams.
 pub fn label(stream: &Stream) -> String {
     date(stream.begun_us).trim_end_matches('Z').to_owned()
 }
 
-/// The ARN of a table's stream.
+/// Returns the ARN of a table's stream.
 pub fn arn(context: &Context<'_>, table: &str, stream: &Stream) -> String {
     format!("{}/stream/{}", context.arn(table), label(stream))
 }
@@ -78,7 +80,7 @@ fn sequence_number(at: Version, at_us: u64) -> String {
 }
 
 impl Context<'_> {
-    /// The stream with this ARN, and its table.
+    /// Looks up a stream and its table by ARN, and checks read permission.
     fn stream(&self, arn: &str) -> Result<(Known, Stream)> {
         let name = table_of_arn(arn).ok_or_else(|| error::bad_arn(arn))?;
         self.may(Action::Read, name)?;
@@ -90,7 +92,7 @@ impl Context<'_> {
         Ok((table, stream))
     }
 
-    /// The partition that a shard of a stream is.
+    /// Returns the partition number of the shard `id`. Fails if the stream has no such shard.
     fn shard(&self, stream: &Stream, id: &str) -> Result<u32> {
         let partition = id.rsplit('-').next().and_then(|it| u32::from_str_radix(it, 16).ok());
         let is_it = |it: &u32| {
@@ -140,8 +142,8 @@ pub async fn list(context: &Context<'_>, request: &Members<'_>) -> Result<Reply>
     Ok(Reply::of("Streams", shown).with("LastEvaluatedStreamArn", last))
 }
 
-/// Without a `Limit` all shards come at once: few readers ask for a second page, as few tables at Amazon have
-/// more than a hundred shards.
+/// Handles `DescribeStream`. Without a `Limit`, returns all shards at once: few AWS tables have
+/// more than 100 shards, so many readers do not paginate.
 pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     let mut bounds = Bounds::default();
     let named = bounds.text(request, "StreamArn", 37..=1_024)?;
@@ -150,7 +152,7 @@ pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Re
     let (table, stream) = context.stream(&named)?;
     let start = request.text("ExclusiveStartShardId")?;
     let first = start.map(|id| context.shard(&stream, &id)).transpose()?.map_or(0, |it| it + 1);
-    // No shard has children, which is all that a filter can ask for.
+    // `ShardFilter` can only select child shards, and shards never split here.
     let has_shards = stream.is_on && !request.has("ShardFilter");
     let count = if has_shards { context.node.partition_count() } else { 0 };
     let end = limit.map_or(count, |limit| count.min(first + limit as u32));
@@ -232,7 +234,8 @@ pub async fn records(context: &Context<'_>, request: &Members<'_>) -> Result<Rep
     Ok(Reply::of("NextShardIterator", iterator.write()).with_list("Records", records))
 }
 
-/// The JSON of a record; none if the stream does not have it.
+/// Converts a history row into a stream record's JSON. Returns `None` if the row predates the
+/// stream or changed nothing.
 fn record(
     context: &Context<'_>,
     (table, stream): (&Known, &Stream),
@@ -249,7 +252,7 @@ fn record(
         Left::Item(item) => Some(attributes(item)?),
         Left::Nothing | Left::Ended => None,
     };
-    // A table may have kept a history before it had this stream.
+    // The table's change history may have been enabled before the stream was.
     let is_earlier = stream.is_late && row.at_us < stream.begun_us;
     let (name, item) = match (&old, &new) {
         _ if is_earlier || old == new => return Ok(None),
@@ -271,7 +274,8 @@ fn record(
             [Some(&keys), old, new].into_iter().flatten().map(size_of_item).sum::<usize>(),
         )
         .with("StreamViewType", &stream.view);
-    // SDKs read the names with capitals; the guide and the events of Lambda have the others.
+    // SDKs expect capitalized field names, while the developer guide and Lambda events use lower
+    // camel case. Send both.
     let (by, service) = ("dynamodb.amazonaws.com", "Service");
     let identity = (record.new == Left::Ended)
         .then(|| json!({"Type": service, "PrincipalId": by, "type": service, "principalId": by}));

@@ -1,9 +1,11 @@
-//! `TransactWriteItems` and `TransactGetItems`, on the transactions of strict tables.
+//! `TransactWriteItems` and `TransactGetItems`, built on strict-table transactions.
 //!
-//! A transaction's token is one more item of it, in a table that nobody sees, and is written only if it is
-//! absent. So it is there exactly if the transaction has happened, for ten minutes, whichever nodes die.
-//! Promises: a transaction that has happened is not done again under its token; one that was cancelled is judged
-//! anew.
+//! The idempotency token is written as an extra put-if-absent in the same transaction, to a hidden
+//! table with a ten-minute TTL. During that time the token item exists if and only if the
+//! transaction committed, regardless of node failures.
+//!
+//! Guarantees: a committed transaction is not applied again under the same token. A cancelled
+//! transaction is re-evaluated on retry.
 
 use bytes::Bytes;
 use kinfold_attributes::Attributes;
@@ -20,11 +22,11 @@ use crate::reads::{Showing, found};
 use crate::reply::Reply;
 use crate::writes::{Verb, Wish, Write, metrics_of, wants_metrics};
 
-/// The most bytes of items that a transaction is given.
+/// Maximum total size of the items in a transaction, in bytes.
 const MAX_BYTES: usize = 4 << 20;
-/// For how long a token counts, in microseconds.
+/// How long a transaction's idempotency token is retained, in microseconds.
 const TOKEN_US: u64 = 10 * 60 * 1_000_000;
-/// The actions of a transaction that writes.
+/// The action types of `TransactWriteItems`, by parameter name.
 const ACTIONS: [(&str, Verb); 4] = [
     ("ConditionCheck", Verb::Check),
     ("Put", Verb::Put),
@@ -32,15 +34,16 @@ const ACTIONS: [(&str, Verb); 4] = [
     ("Delete", Verb::Delete),
 ];
 
-/// What tells a transaction that is sent again from a new one.
+/// Identifies a transaction, so that its retries can be deduplicated.
 pub struct Token {
     name: [u8; 32],
-    /// A hash of what it asks.
+    /// Hash of the transaction's actions. Detects reuse of the token for a different request.
     request: [u8; 32],
 }
 
 impl Token {
-    /// The request's `ClientRequestToken`, or else the id of its call. `actions` is the member with the actions.
+    /// Derives the token from `ClientRequestToken`, or else from the SDK invocation id. Returns
+    /// `None` if the request has neither. `actions` names the parameter that lists the actions.
     pub fn of(
         context: &Context<'_>,
         bounds: &mut Bounds,
@@ -54,7 +57,7 @@ impl Token {
             }
             false => context.invocation().map(|invocation| invocation.hash),
         };
-        // The same actions may come with their members in another order.
+        // Normalize the JSON before hashing, because a retry may order its fields differently.
         let actions: Option<serde_json::Value> = request.get(actions)?;
         let request = hash(&[actions.unwrap_or_default().to_string().as_bytes()]);
         Ok(name.map(|name| Token { name, request }))
@@ -63,7 +66,8 @@ impl Token {
     fn part(&self, context: &Context<'_>) -> Part {
         Part {
             partition: context.node.partition("", &self.name),
-            // No table that people make has an empty name; the first one of that name has the tables' names.
+            // The empty table name is reserved for system tables. Number 1 registers table names,
+            // and number 2 stores these tokens.
             key: ItemKey::new(TableId::of("", 2), &self.name, None),
             ask: Ask::Put {
                 value: Bytes::copy_from_slice(&self.request),
@@ -74,7 +78,8 @@ impl Token {
         }
     }
 
-    /// Whether its transaction has happened.
+    /// Returns whether a transaction with this token has committed. Fails if that transaction had
+    /// different actions.
     async fn is_spent(&self, context: &Context<'_>) -> Result<bool> {
         let Part { partition, key, .. } = self.part(context);
         match found(context.node.strict(question(partition, key, Ask::Get)).await)? {
@@ -84,7 +89,7 @@ impl Token {
     }
 }
 
-/// The error of a transaction whose actions have these outcomes.
+/// Builds a `TransactionCanceledException` with one cancellation reason per action.
 fn canceled(outcomes: impl IntoIterator<Item = Option<Error>>) -> Error {
     let (mut codes, mut reasons) = (Vec::new(), Vec::new());
     for outcome in outcomes {
@@ -99,7 +104,8 @@ fn canceled(outcomes: impl IntoIterator<Item = Option<Error>>) -> Error {
     error::canceled(codes.join(", ")).showing("CancellationReasons", Some(&reasons))
 }
 
-/// All actions, if each fits its table. One that does not cancels the transaction.
+/// Collects the prepared actions. A schema mismatch in any of them cancels the transaction; other
+/// errors are returned unchanged.
 fn all_fit<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
     let mut all = Vec::new();
     for action in actions {
@@ -114,8 +120,8 @@ fn all_fit<T>(actions: impl Iterator<Item = Result<T>>) -> Result<Vec<T>> {
     }
 }
 
-/// Has the node carry out these parts, of which the first `actions` are the client's. Returns whether all is
-/// done, and the answers.
+/// Executes a transaction whose first `action_count` parts are the client's actions. Returns
+/// whether it committed, and the response for each part.
 async fn transact(
     context: &Context<'_>,
     parts: Vec<Part>,
@@ -136,7 +142,8 @@ fn part(place: &Place, ask: Ask) -> Part {
     Part { partition: place.partition, key: place.key.clone(), ask }
 }
 
-/// Does all of these writes, or none. `reason` may turn the error of an action, by its place, into another one.
+/// Applies all writes in one transaction. `map_error` can replace an action's error, given the
+/// action's index.
 pub async fn write_all(
     context: &Context<'_>,
     wishes: Vec<Wish>,
@@ -183,7 +190,8 @@ pub async fn write_all(
     }
 }
 
-/// Reads these items as they are at one moment, each by its table and key. Returns the JSON of each.
+/// Reads the items in a read-only transaction. Returns the JSON of each item, or `None` for a
+/// missing one.
 pub async fn read_all(
     context: &Context<'_>,
     gets: &[(String, Attributes, Showing)],
@@ -205,7 +213,7 @@ pub async fn read_all(
     .collect()
 }
 
-/// The actions of a request, and what it costs.
+/// Parses a transaction's action list and its `ReturnConsumedCapacity` setting.
 pub fn actions<'j>(
     bounds: &mut Bounds,
     request: &Members<'j>,
@@ -215,7 +223,7 @@ pub fn actions<'j>(
     Ok((actions, Bill::of(bounds, request)?))
 }
 
-/// The answer with these items, in their order.
+/// Builds a transaction response that lists `items` in request order.
 pub fn responses(items: Vec<Option<String>>, bill: &Bill) -> Reply {
     let items = items.into_iter().map(|item| Reply::default().with_json("Item", item).json());
     bill.list_in(Reply::default().with_list("Responses", items))

@@ -1,8 +1,9 @@
-//! From an HTTP request to its operation, and from the result to an HTTP answer.
+//! The HTTP layer of the DynamoDB API: dispatches each request to its operation and encodes the
+//! response.
 //!
-//! Promises: every answer has a request id and the checksum of its body; a request is refused before its body
-//! is read if the node has no room for it; of several faults the one wins that wins at Amazon: method and
-//! content type, JSON, the operation, credentials, then the members.
+//! Guarantees: every response has a request id and a CRC32 of its body. An overloaded node rejects
+//! a request before reading its body. Errors have the same precedence as on AWS: method and content
+//! type, JSON syntax, operation name, credentials, parameters.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -26,14 +27,15 @@ use crate::operations::Operation;
 use crate::reply::Reply;
 use crate::{Service, signature};
 
-/// The longest body, in bytes, as at Amazon.
+/// Maximum request body size, in bytes. Matches the AWS limit.
 const MAX_BODY_BYTES: u64 = 16 << 20;
-/// The content types of requests; an answer has that of its request.
+/// The accepted request content types. A response uses the content type of its request.
 const TYPES: [&str; 2] = ["application/x-amz-json-1.0", "application/json"];
-/// How often a request looks whether a node that starts is ready.
+/// Interval at which a waiting request checks whether the starting node is ready.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// Makes request ids: 52 capitals and digits, of which the first name the node and its start.
+/// Generates request ids of 52 uppercase hex digits: a hash of the node name and start time,
+/// followed by a counter.
 pub struct RequestIds {
     prefix: String,
     count: AtomicU64,
@@ -55,12 +57,12 @@ impl RequestIds {
     }
 }
 
-/// The text of a request's header.
+/// Returns the value of a request header, or `None` if it is missing or not ASCII.
 pub fn header<'c>(call: &Call<'c>, name: &str) -> Option<&'c str> {
     call.parts.headers.get(name)?.to_str().ok()
 }
 
-/// Answers a request.
+/// Handles one DynamoDB HTTP request, converting any error into an error response.
 pub async fn answer(service: &Service, gate: &Gate, call: &mut Call<'_>) -> Response<Body> {
     let given = header(call, "content-type").and_then(|it| it.split(';').next());
     let is_given = |known: &&str| given.is_some_and(|it| it.trim().eq_ignore_ascii_case(known));
@@ -125,8 +127,8 @@ async fn carry_out(
     (operation.answer)(&context, &members).await
 }
 
-/// Waits for a node that starts: an SDK would use up its attempts within a tenth of a second, and a table that
-/// the node has not heard of yet would seem to be missing.
+/// Waits for a starting node to become ready. Otherwise an SDK would exhaust its retries within 100
+/// ms, and tables that the node has not learned of yet would appear to be missing.
 async fn until_ready(node: &Node, patience_ms: u64) -> Result<()> {
     let ready = async {
         while node.readiness().is_err() && !node.is_draining() {

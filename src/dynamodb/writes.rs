@@ -1,8 +1,8 @@
-//! Writes of single items: `PutItem`, `UpdateItem` and `DeleteItem`, and each action of a batch or a
-//! transaction.
+//! Single-item writes: `PutItem`, `UpdateItem`, `DeleteItem`, and the individual actions of a batch
+//! or transaction.
 //!
-//! Promises: all that can be checked without the stored item is checked before the leader is asked; an SDK that
-//! sends a call again gets the first result, from whichever node leads by then.
+//! Guarantees: all validation that does not need the stored item happens before the write is sent
+//! to the Raft leader. An SDK retry gets the original result, even after a leader change.
 
 use kinfold_api::access::shares::usage;
 use kinfold_attributes::condition::Condition;
@@ -24,7 +24,7 @@ use crate::members::{Bounds, Members};
 use crate::reads::attributes;
 use crate::reply::Reply;
 
-/// The words of `ReturnValues`.
+/// The allowed values of the `ReturnValues` parameter.
 const RETURNS: [(&str, Returns); 5] = [
     ("ALL_NEW", Returns::AllNew),
     ("UPDATED_OLD", Returns::UpdatedOld),
@@ -41,43 +41,46 @@ pub enum Verb {
     Check,
 }
 
-/// A write as its request has it, before the table is known.
+/// A parsed write that has not been validated against its table yet.
 #[derive(Debug)]
 pub struct Wish {
     pub table: String,
     pub verb: Verb,
-    /// The item of a put, else the key.
+    /// The full item for a put, or the primary key for other writes.
     pub attributes: Attributes,
     pub update: Update,
     pub condition: Option<Condition>,
     pub returns: Returns,
-    /// Whether the client wants to see the item that fails the condition.
+    /// Whether to return the current item if the condition fails
+    /// (`ReturnValuesOnConditionCheckFailure`).
     pub shows_obstacle: bool,
 }
 
-/// A write that can be sent to its leader.
+/// A validated and authorized write, ready to be sent to the item's Raft leader.
 #[derive(Debug)]
 pub struct Write {
     pub place: Place,
     edit: Edit,
     shows_obstacle: bool,
-    /// The partition key, if the table has local indexes.
+    /// The partition key attribute for `ItemCollectionMetrics`. `None` unless the table has local
+    /// indexes.
     collection: Option<Attributes>,
 }
 
-/// Reads whether the client wants to hear of item collections.
+/// Returns whether `ReturnItemCollectionMetrics` is `SIZE`.
 pub fn wants_metrics(bounds: &mut Bounds, request: &Members<'_>) -> Result<bool> {
     Ok(bounds.word(request, "ReturnItemCollectionMetrics", &["SIZE", "NONE"])? == Some("SIZE"))
 }
 
-/// Reads whether the client wants to see an item that fails its condition.
+/// Returns whether `ReturnValuesOnConditionCheckFailure` is `ALL_OLD`.
 pub fn wants_obstacle(bounds: &mut Bounds, request: &Members<'_>) -> Result<bool> {
     let member = "ReturnValuesOnConditionCheckFailure";
     Ok(bounds.word(request, member, &["ALL_OLD", "NONE"])? == Some("ALL_OLD"))
 }
 
 impl Wish {
-    /// A write without a condition, which returns nothing.
+    /// Creates a write with no condition and no return values. Fails if the item of a put is too
+    /// large.
     pub fn plain(table: &str, verb: Verb, attributes: Attributes) -> Result<Self> {
         if verb == Verb::Put && size_of_item(&attributes) > MAX_ITEM_BYTES {
             return Err(error::item_too_large());
@@ -93,7 +96,8 @@ impl Wish {
         })
     }
 
-    /// Reads a request, or an action of a transaction. `bounds` has what was found in its other members.
+    /// Parses a write request or a transaction action. `validator` holds the violations already
+    /// found in its other parameters.
     pub fn of(table: &str, verb: Verb, request: &Members<'_>, mut bounds: Bounds) -> Result<Self> {
         let member = if verb == Verb::Put { "Item" } else { "Key" };
         bounds.require(request, member);
@@ -103,7 +107,7 @@ impl Wish {
         let shows_obstacle = wants_obstacle(&mut bounds, request)?;
         bounds.done()?;
         let attributes = request.item(member)?.unwrap_or_default();
-        // Only an update has the first of each.
+        // The first entry of each parameter list below only applies to updates.
         let first = usize::from(verb != Verb::Update);
         let legacy = &["AttributeUpdates", "Expected", "ConditionalOperator"][first..];
         let modern = &["UpdateExpression", "ConditionExpression"][first..];
@@ -123,14 +127,15 @@ impl Wish {
         })
     }
 
-    /// About how many bytes it writes.
+    /// Estimates the size of the write, in bytes.
     pub fn size(&self) -> usize {
         size_of_item(&self.attributes) + self.update.size()
     }
 }
 
 impl Context<'_> {
-    /// Holds a write against its table, and against the client's rights and limits.
+    /// Validates a write against the table schema, and checks the caller's permissions and rate
+    /// limits.
     pub fn prepare(&self, wish: Wish, bill: &Bill) -> Result<Write> {
         let needed = if wish.verb == Verb::Check { Right::Read } else { Right::Write };
         let table = self.table(&wish.table, needed)?;
@@ -167,7 +172,7 @@ impl Context<'_> {
         Ok(Write { place, edit, shows_obstacle: wish.shows_obstacle, collection })
     }
 
-    /// Carries out one write, and returns the JSON of the attributes that its client wants to see.
+    /// Executes one write. Returns the JSON of the attributes selected by `ReturnValues`, if any.
     pub async fn write(&self, write: &Write, bill: &mut Bill) -> Result<Option<String>> {
         let question = write.question(self, self.invocation().as_ref());
         let response = self.node.strict(question).await;
@@ -176,7 +181,8 @@ impl Context<'_> {
 }
 
 impl Write {
-    /// What the leader is asked. It need not look into the stored item for a plain put or deletion.
+    /// Returns the request to send to the leader. An unconditional put or delete that reports
+    /// nothing avoids an edit, so the leader need not parse the stored item.
     pub fn ask(&self, now_us: u64) -> Ask {
         let is_plain = self.edit.condition.is_none() && !self.edit.is_reported();
         let condition = strict::Condition::None;
@@ -192,14 +198,15 @@ impl Write {
         }
     }
 
-    /// The same under the name of its call, by which the item's group recognises it.
+    /// Builds the request for the item's Raft group. Its request id is derived from the SDK
+    /// invocation, so that retries are deduplicated.
     pub fn question(&self, context: &Context<'_>, invocation: Option<&Invocation>) -> StrictItem {
         let now_us = context.node.shared_us();
         let attempt = invocation.map(|invocation| {
             let name = hash(&[&invocation.hash, self.place.key.as_bytes()]);
             Attempt {
                 name: Name(std::array::from_fn(|place| name[place])),
-                // The name covers the whole request.
+                // The request id already hashes the whole request, so a constant digest is enough.
                 digest: 1,
                 sent_us: if invocation.is_first { now_us } else { 0 },
                 is_first: invocation.is_first,
@@ -208,7 +215,8 @@ impl Write {
         StrictItem { attempt, ..self.place.ask(self.ask(now_us)) }
     }
 
-    /// What the client is told of the leader's answer, see [`Context::write`].
+    /// Converts the leader's response into returned attributes or a DynamoDB error, and records the
+    /// consumed capacity.
     pub async fn outcome(
         &self,
         context: &Context<'_>,
@@ -244,13 +252,15 @@ impl Write {
         Ok(report.attributes)
     }
 
-    /// The item, if it still has this version.
+    /// Reads the item. Returns `None` unless it is still at `version`.
     async fn still(&self, context: &Context<'_>, version: Version) -> Result<Option<Item>> {
         let item = context.get(&self.place).await?;
         Ok(item.filter(|item| item.version == version))
     }
 
-    /// A report was too long to be remembered, and its first answer was lost. The item may still tell it.
+    /// Reconstructs the return values of a retried write from the current item, for results too
+    /// large for the deduplication table. Fails if the item has changed or old values were
+    /// requested.
     async fn report_anew(&self, context: &Context<'_>, version: Version) -> Result<Report> {
         let item = self.still(context, version).await?;
         let new = item.as_ref().map(attributes).transpose()?;
@@ -258,8 +268,9 @@ impl Write {
         Ok(Report { attributes: Some(shown.ok_or_else(error::report_lost)?), ..Report::default() })
     }
 
-    /// Its `ItemCollectionMetrics`. Collections have no limit here, so their size is not kept track of: the
-    /// estimate is always the least one that Amazon gives.
+    /// Returns the write's `ItemCollectionMetrics`, or `None` if the table has no local index.
+    /// Collection sizes are unlimited and not tracked, so the estimate is always the lowest range
+    /// that AWS reports.
     pub fn metrics(&self) -> Option<String> {
         let metrics =
             Reply::default().with_item("ItemCollectionKey", Some(self.collection.as_ref()?));
@@ -267,7 +278,8 @@ impl Write {
     }
 }
 
-/// The `ItemCollectionMetrics` of several writes, by their tables; none if no table has collections.
+/// Returns the `ItemCollectionMetrics` of `writes`, grouped by table. Returns `None` if no table
+/// has a local index.
 pub fn metrics_of(writes: &[Write]) -> Option<String> {
     let mut tables = std::collections::BTreeMap::<&str, std::collections::BTreeSet<String>>::new();
     for (write, metrics) in writes.iter().filter_map(|it| Some((it, it.metrics()?))) {

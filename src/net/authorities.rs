@@ -1,4 +1,4 @@
-//! The certificate authorities that a node or client trusts when it dials.
+//! The certificate authorities (CAs) trusted for outbound TLS connections.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -14,25 +14,25 @@ use crate::Certificate;
 use crate::pem::{self, PemError};
 use crate::provider;
 
-/// Certificate authorities. Clones share them, and see it when they change.
+/// A reloadable set of trusted CA certificates. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Authorities {
-    /// The PEM file; none for the system's authorities.
+    /// The PEM file, or `None` for the system trust store.
     file: Option<PathBuf>,
     present: Arc<RwLock<Present>>,
 }
 
 #[derive(Clone, Debug)]
 struct Present {
-    /// See [`pem::mark`].
+    /// Hash of the PEM file, used to skip reloads when it has not changed.
     mark: u64,
     config: Arc<ClientConfig>,
-    /// None for the system's authorities.
+    /// The root certificates, or `None` for the system trust store.
     roots: Option<Arc<RootCertStore>>,
 }
 
 impl Authorities {
-    /// The authorities in a PEM file.
+    /// Loads CA certificates from a PEM file.
     pub fn of_file(file: &Path) -> Result<Self, PemError> {
         Ok(Authorities {
             file: Some(file.to_owned()),
@@ -40,8 +40,8 @@ impl Authorities {
         })
     }
 
-    /// The authorities that this system trusts (`SSL_CERT_FILE` names others). They are read once,
-    /// since that takes a while.
+    /// Loads the system trust store, which `SSL_CERT_FILE` overrides. The result is cached because
+    /// loading is slow.
     pub fn of_system() -> io::Result<Self> {
         static CONFIG: OnceLock<Result<Arc<ClientConfig>, String>> = OnceLock::new();
         let config = CONFIG.get_or_init(|| {
@@ -65,7 +65,7 @@ impl Authorities {
         })
     }
 
-    /// Reads the file again. A file that cannot be read, or has not changed, changes nothing.
+    /// Reloads the PEM file. Keeps the current certificates if the file is unreadable or unchanged.
     pub fn reload(&self) -> Result<(), PemError> {
         if let Some(file) = &self.file {
             let held = pem::read(file)?;
@@ -77,9 +77,9 @@ impl Authorities {
         Ok(())
     }
 
-    /// Why a client that dials `host`, and trusts the same authorities, would refuse this
-    /// certificate. None if it would accept it, or if the system's authorities decide. `now_s`
-    /// counts from 1970.
+    /// Verifies `certificate` for `host` at Unix time `now_s`, as a client with this trust store
+    /// would. Returns the error, or `None` if the certificate is valid or this is the system trust
+    /// store.
     pub fn distrust(&self, certificate: &Certificate, host: &str, now_s: u64) -> Option<String> {
         let roots = self.present().roots?;
         let chain = certificate.chain();

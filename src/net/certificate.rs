@@ -1,4 +1,4 @@
-//! The certificate that a node shows to clients and peers that connect with TLS.
+//! The TLS server certificate that a node presents to clients and peers.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, PoisonError, RwLock};
@@ -12,7 +12,7 @@ use x509_parser::prelude::FromDer;
 use crate::pem::{self, PemError};
 use crate::provider;
 
-/// A certificate and its key, from two PEM files. Clones share it, and see it when it changes.
+/// A reloadable certificate and private key, read from two PEM files. A reload affects all clones.
 #[derive(Clone, Debug)]
 pub struct Certificate {
     certificate: PathBuf,
@@ -22,16 +22,16 @@ pub struct Certificate {
 
 #[derive(Clone, Debug)]
 struct Present {
-    /// See [`pem::mark`].
+    /// Hash of both PEM files, used to skip reloads when they have not changed.
     mark: u64,
     config: Arc<ServerConfig>,
     expires_s: i64,
-    /// The chain, which begins with the node's own certificate.
+    /// The certificate chain, leaf first.
     chain: Arc<[CertificateDer<'static>]>,
 }
 
 impl Certificate {
-    /// Reads both files.
+    /// Loads the certificate chain and private key from PEM files.
     pub fn read(certificate: &Path, key: &Path) -> Result<Self, PemError> {
         Ok(Certificate {
             present: Arc::new(RwLock::new(parse(certificate, key, hold(certificate, key)?)?)),
@@ -40,10 +40,9 @@ impl Certificate {
         })
     }
 
-    /// Reads both files again: new connections are shown the new certificate. Files that cannot be
-    /// used change nothing. Nor do files that have not changed, so that clients can resume their
-    /// sessions. A certificate that has ended by `now_s` (seconds since 1970) is not used either,
-    /// while the present one is good for longer.
+    /// Reloads both files for new connections. Keeps the current certificate if the files are
+    /// invalid, or if they are unchanged, which preserves TLS session resumption. Also rejects a
+    /// certificate that has expired by Unix time `now_s` if the current one expires later.
     pub fn reload(&self, now_s: i64) -> Result<(), PemError> {
         let held = hold(&self.certificate, &self.key)?;
         if self.present().mark != mark(&held) {
@@ -56,7 +55,7 @@ impl Certificate {
         Ok(())
     }
 
-    /// When the certificate ends, in seconds since 1970.
+    /// Returns the certificate's expiry time, in seconds since the Unix epoch.
     pub fn expires_s(&self) -> i64 {
         self.present().expires_s
     }
@@ -108,8 +107,7 @@ mod tests {
         std::fs::write(&files[1], made.signing_key.serialize_pem()).expect("written");
     }
 
-    /// The test compares the TLS configurations, since the sessions that clients can resume are
-    /// kept in them.
+    /// Compares `ServerConfig` pointers, because the TLS session cache lives in the config.
     #[test]
     fn files_are_taken_anew_when_they_changed_and_can_be_used() {
         let dir = tempfile::tempdir().expect("a folder");

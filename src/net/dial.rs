@@ -1,4 +1,4 @@
-//! Dials nodes.
+//! Opens outbound TCP and TLS connections.
 
 use std::io;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use tokio::time::timeout;
 use crate::tls::{BadHost, Certified};
 use crate::{Authorities, Stream};
 
-/// The address to dial, and the certificate that the node there has to show.
+/// An address to connect to, with optional TLS verification settings.
 #[derive(Clone, Debug)]
 pub struct Target {
-    /// `host:port`.
+    /// The server's address as `host:port`.
     address: String,
     certified: Option<Certified>,
 }
 
 impl Target {
-    /// Plain TCP to `host:port`.
+    /// Creates a plaintext TCP target for `host:port`.
     pub fn plain(address: impl Into<String>) -> Self {
         Target { address: address.into(), certified: None }
     }
 
-    /// TLS to `host:port`. Nothing is sent before the node has shown a certificate for `host` that
-    /// the authorities vouch for. Without `authorities` those of the system count (`SSL_CERT_FILE`
-    /// names others).
+    /// Creates a TLS target for `host:port`. No application data is sent until the server has
+    /// presented a trusted certificate for `host`. If `authorities` is `None`, uses the system
+    /// trust store, which `SSL_CERT_FILE` overrides.
     pub fn tls(
         address: impl Into<String>,
         host: &str,
@@ -34,12 +34,12 @@ impl Target {
         Ok(Target { address: address.into(), certified: Some(Certified::new(host, authorities)?) })
     }
 
-    /// The address as `host:port`.
+    /// Returns the address as `host:port`.
     pub fn address(&self) -> &str {
         &self.address
     }
 
-    /// Connects. Fails with [`io::ErrorKind::TimedOut`] when that takes longer than `patience`.
+    /// Connects to the target. Fails with [`io::ErrorKind::TimedOut`] after `connect_timeout`.
     pub async fn dial(&self, patience: Duration) -> io::Result<Stream> {
         let dialling = async {
             let stream = TcpStream::connect(&self.address).await?;
@@ -71,7 +71,7 @@ mod tests {
         let listener = listener();
         let target = Target::plain(listener.address().to_string());
         assert_eq!(target.address(), listener.address().to_string());
-        // A connection that is dialled between two acceptors is taken by the second.
+        // A connection opened while no acceptor exists is picked up by the next acceptor.
         drop(listener.acceptor(None).expect("a runtime"));
         let mut near = target.dial(PATIENCE).await.expect("it listens");
         let acceptor = listener.acceptor(None).expect("a runtime");
@@ -99,7 +99,7 @@ mod tests {
         };
         let (dialled, greeting) = tokio::join!(target.dial(PATIENCE), answering);
         dialled.expect_err("that is no certificate");
-        // The type of a handshake record (RFC 8446, 5.1).
+        // 22 is the content type of a TLS handshake record (RFC 8446, 5.1).
         assert_eq!(greeting, [22]);
     }
 
@@ -107,7 +107,7 @@ mod tests {
     async fn dialling_ends() {
         let listener = listener();
         let address = listener.address().to_string();
-        // The listener takes the connection and never greets.
+        // The TCP connection succeeds, but the server never completes the TLS handshake.
         let target = Target::tls(&address, "127.0.0.1", None).expect("a host");
         let error = target.dial(Duration::from_millis(20)).await;
         assert_eq!(error.expect_err("nobody greets").kind(), io::ErrorKind::TimedOut);

@@ -1,9 +1,10 @@
-//! Opens all sockets of the program: for clients, for peers, and for the commands that dial nodes.
+//! TCP and TLS sockets for the server, its peer connections and the CLI.
 //!
-//! Promises: a listener gets a [`Stream`] from [`Acceptor::accept`], a dialler gets one from
-//! [`Target::dial`], and their callers need not know whether it is encrypted. What is written
-//! leaves at once (TCP_NODELAY), since requests, answers and frames are written whole. Dialling
-//! ends after the time that the caller gives it.
+//! Servers get a [`Stream`] through [`Acceptor::accept`], and clients through [`DialTarget::dial`].
+//! Callers need not know whether the stream is encrypted.
+//!
+//! Guarantees: every socket has `TCP_NODELAY` set, because requests, responses and frames are each
+//! written in one piece. Every connection attempt is bounded by the caller's timeout.
 
 mod authorities;
 mod certificate;
@@ -25,7 +26,7 @@ pub use pem::PemError;
 pub use stream::{Dated, Stream};
 pub use tls::{BadHost, Binding};
 
-/// The cryptography that TLS uses.
+/// Returns the rustls crypto provider (ring).
 fn provider() -> Arc<CryptoProvider> {
     #[expect(
         deprecated,

@@ -1,4 +1,4 @@
-//! Listens, and accepts connections.
+//! Listening sockets that accept plaintext and TLS connections on the same port.
 
 use std::io;
 use std::net::{Shutdown, SocketAddr};
@@ -7,7 +7,7 @@ use tokio::net::TcpStream;
 
 use crate::{Certificate, Stream, tls};
 
-/// An address at which this process listens. Connections wait until an [`Acceptor`] takes them.
+/// A bound TCP listener. Connections wait in the backlog until an [`Acceptor`] accepts them.
 #[derive(Debug)]
 pub struct Listener {
     socket: std::net::TcpListener,
@@ -15,33 +15,33 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens at an address; port 0 takes a free port.
+    /// Binds to `address`. Port 0 selects a free port.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let socket = std::net::TcpListener::bind(address)?;
-        // The runtime that accepts connections needs a non-blocking socket.
+        // Tokio requires a non-blocking socket.
         socket.set_nonblocking(true)?;
         let address = socket.local_addr()?;
         Ok(Listener { socket, address })
     }
 
-    /// The address, with the port that the system chose.
+    /// Returns the bound address, including the port that the OS assigned.
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Refuses connections for good. Without this, connections that no acceptor takes would wait,
-    /// and then break off without an answer.
+    /// Stops listening permanently. Otherwise new connections would wait in the backlog and be
+    /// reset without a response when the process exits.
     pub fn end(&self) {
         let socket = socket2::SockRef::from(&self.socket);
         if let Err(error) = socket.shutdown(Shutdown::Read) {
-            // Only Linux can stop a listener in this way.
+            // Only Linux supports `shutdown` on a listening socket.
             tracing::debug!(%error, "connections wait until this process ends");
         }
     }
 
-    /// Accepts connections on the present tokio runtime; with a certificate also TLS, at the same
-    /// port. The address stays taken when the acceptor is dropped, so that the next acceptor finds
-    /// the connections that came in between.
+    /// Creates an acceptor on the current Tokio runtime. With a certificate, it also accepts TLS on
+    /// the same port. The port stays bound when the acceptor is dropped, so the next acceptor gets
+    /// the connections that arrive in between.
     pub fn acceptor(&self, certificate: Option<Certificate>) -> io::Result<Acceptor> {
         let socket = self.socket.try_clone()?;
         Ok(Acceptor { socket: tokio::net::TcpListener::from_std(socket)?, certificate })
@@ -56,8 +56,8 @@ pub struct Acceptor {
 }
 
 impl Acceptor {
-    /// The next connection, and the address that it comes from. No connection is lost when this
-    /// future is dropped before it is done.
+    /// Returns the next connection and its remote address. Cancel-safe: dropping the future loses
+    /// no connection.
     pub async fn accept(&self) -> io::Result<(Arriving, SocketAddr)> {
         loop {
             let (stream, from) = self.socket.accept().await?;
@@ -73,20 +73,20 @@ impl Acceptor {
     }
 }
 
-/// An accepted connection of which no byte has been read.
+/// An accepted connection from which nothing has been read yet.
 #[derive(Debug)]
 pub struct Arriving {
     stream: TcpStream,
     certificate: Option<Certificate>,
 }
 
-/// The type of a handshake record, with which TLS begins (RFC 8446, 5.1). No HTTP method begins
-/// with this byte.
+/// The first byte of a TLS connection: the handshake record type (RFC 8446, 5.1). No HTTP method
+/// starts with this byte.
 const HANDSHAKE: u8 = 22;
 
 impl Arriving {
-    /// Encrypts the connection if the client asks for TLS. The client speaks first, with TLS and
-    /// without.
+    /// Peeks at the client's first byte and performs a TLS handshake if it indicates TLS. The
+    /// client sends first in both TLS and plain HTTP.
     pub async fn greet(self) -> io::Result<Stream> {
         let Some(certificate) = &self.certificate else {
             return Ok(Stream::plain(self.stream));

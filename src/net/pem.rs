@@ -1,4 +1,4 @@
-//! PEM files: certificates and keys as people keep them.
+//! Reads certificates and private keys from PEM files.
 
 use std::fmt::Display;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -8,10 +8,10 @@ use std::path::{Path, PathBuf};
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 
-/// The largest file that is read, in bytes: all authorities of a system take a quarter of it.
+/// Maximum PEM file size, about four times a typical system CA bundle.
 const MAX_FILE_BYTES: u64 = 1 << 20;
 
-/// Why a file cannot be used.
+/// An error loading a PEM file.
 #[derive(Debug, thiserror::Error)]
 pub enum PemError {
     #[error("{}: {source}", path.display())]
@@ -42,14 +42,14 @@ pub fn read(path: &Path) -> Result<Vec<u8>, PemError> {
     Ok(bytes)
 }
 
-/// A hash that tells whether files have changed, so that no copy of a key has to be kept for that.
+/// Hashes file contents to detect changes without keeping a copy of the private key.
 pub fn mark(held: &[&[u8]]) -> u64 {
     let mut hasher = DefaultHasher::new();
     held.hash(&mut hasher);
     hasher.finish()
 }
 
-/// The certificates that a file holds: at least one.
+/// Parses the certificates in a PEM file. Fails if there are none.
 pub fn certificates(path: &Path, held: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let found: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(held).collect();
     let found = found.map_err(|error| PemError::unfit(path, error))?;
@@ -59,7 +59,7 @@ pub fn certificates(path: &Path, held: &[u8]) -> Result<Vec<CertificateDer<'stat
     }
 }
 
-/// The private key that a file holds.
+/// Parses the private key in a PEM file.
 pub fn private_key(path: &Path, held: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     let key = PrivateKeyDer::from_pem_slice(held);
     key.map_err(|_| PemError::Lacks { path: path.to_owned(), what: "private key" })

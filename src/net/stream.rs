@@ -1,4 +1,4 @@
-//! A connection of bytes, encrypted or plain.
+//! A byte stream over plain TCP or TLS.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -10,15 +10,15 @@ use tokio_rustls::TlsStream;
 
 use crate::Binding;
 
-/// A connection of bytes, accepted or dialled.
+/// An inbound or outbound connection, over plain TCP or TLS.
 #[derive(Debug)]
 pub struct Stream(Layer);
 
 #[derive(Debug)]
 enum Layer {
     Plain(TcpStream),
-    /// Boxed, since it is twenty times as large as a plain stream, and there are thousands of
-    /// those.
+    /// Boxed, because a TLS stream is twenty times the size of a plain one and a node may have
+    /// thousands of plain connections.
     Tls(Box<(TlsStream<TcpStream>, Binding)>),
 }
 
@@ -31,7 +31,7 @@ impl Stream {
         Stream(Layer::Tls(Box::new((stream.into(), binding))))
     }
 
-    /// A value that identifies this TLS session to both of its sides. A plain connection has none.
+    /// Returns the TLS channel binding, or `None` for a plaintext connection.
     pub fn binding(&self) -> Option<Binding> {
         match &self.0 {
             Layer::Plain(_) => None,
@@ -40,10 +40,10 @@ impl Stream {
     }
 }
 
-/// A connection that knows when its last bytes arrived.
+/// A connection that can report how long ago it last received data.
 pub trait Dated {
-    /// How long ago the system received the last bytes, in milliseconds: bytes that are read at
-    /// this moment have waited for at least that long. None where the system does not say.
+    /// Returns the milliseconds since the kernel last received data, a lower bound on how long
+    /// unread data has been queued. Returns `None` if the OS does not report this.
     fn waited_ms(&self) -> Option<u64>;
 }
 
@@ -60,11 +60,11 @@ impl Dated for Stream {
 #[allow(unsafe_code)]
 fn waited_ms(stream: &TcpStream) -> Option<u64> {
     use std::os::fd::AsRawFd;
-    // SAFETY: `tcp_info` holds only integers, so that all zeros are a valid value.
+    // SAFETY: `tcp_info` contains only integers, so all zeros is a valid value.
     let mut info: libc::tcp_info = unsafe { std::mem::zeroed() };
     let mut length = size_of::<libc::tcp_info>() as libc::socklen_t;
-    // SAFETY: the socket is open as long as the stream lives, and the system writes no more than
-    // `length` bytes into `info`.
+    // SAFETY: the socket stays open while `stream` is borrowed, and the kernel writes at most
+    // `length` bytes to `info`.
     let outcome = unsafe {
         libc::getsockopt(
             stream.as_raw_fd(),
@@ -77,13 +77,13 @@ fn waited_ms(stream: &TcpStream) -> Option<u64> {
     (outcome == 0).then(|| u64::from(info.tcpi_last_data_recv))
 }
 
-/// Only Linux says when the last bytes came.
+/// Returns `None`: only Linux reports when a socket last received data.
 #[cfg(not(target_os = "linux"))]
 fn waited_ms(_: &TcpStream) -> Option<u64> {
     None
 }
 
-/// Runs the same code on the plain or the encrypted stream.
+/// Evaluates an expression on the underlying TCP or TLS stream.
 macro_rules! with_layer {
     ($stream:expr, $layer:ident => $done:expr) => {
         match &mut $stream.get_mut().0 {

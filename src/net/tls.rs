@@ -1,4 +1,4 @@
-//! Encrypts a connection, as its client or as its server.
+//! Client and server TLS handshakes.
 
 use std::io;
 
@@ -9,19 +9,20 @@ use tokio_rustls::rustls::pki_types::ServerName;
 
 use crate::{Authorities, Certificate, Stream};
 
-/// A value that only the two sides of one TLS session know (RFC 9266, `tls-exporter`).
+/// A TLS channel binding: a value known only to the two endpoints of a session (RFC 9266,
+/// `tls-exporter`).
 pub type Binding = [u8; 32];
 
-/// The host's name cannot stand in a certificate.
+/// The host is neither a valid DNS name nor an IP address, so no certificate can match it.
 #[derive(Debug, thiserror::Error)]
 #[error("no certificate can be for this host; name it by a DNS name or an IP address")]
 pub struct BadHost;
 
-/// The name that a certificate must have, and the authorities that must vouch for it.
+/// Client-side TLS settings: the expected server name and the trusted CAs.
 #[derive(Clone, Debug)]
 pub struct Certified {
     name: ServerName<'static>,
-    /// None for the system's authorities.
+    /// The trusted CAs, or `None` for the system trust store.
     authorities: Option<Authorities>,
 }
 
@@ -31,7 +32,7 @@ impl Certified {
         Ok(Certified { name, authorities })
     }
 
-    /// Encrypts a connection that was dialled.
+    /// Performs the client side of the TLS handshake.
     pub async fn greet(&self, stream: TcpStream) -> io::Result<Stream> {
         let authorities = match &self.authorities {
             Some(authorities) => authorities.clone(),
@@ -44,7 +45,7 @@ impl Certified {
     }
 }
 
-/// Encrypts a connection that was accepted.
+/// Performs the server side of the TLS handshake.
 pub async fn welcome(certificate: &Certificate, stream: TcpStream) -> io::Result<Stream> {
     let stream = certificate.acceptor().accept(stream).await?;
     let binding = binding(stream.get_ref().1)?;

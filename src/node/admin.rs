@@ -1,9 +1,8 @@
-//! Changes tables, modules and the cluster's members.
+//! Administrative operations on tables, modules and cluster membership.
 //!
-//! Promises: a change that the operator is told is done is durable on a majority of the layout's
-//! nodes, modules included (`protocol/cluster/publisher.rs`); a definition or module that is
-//! refused has changed nothing. That a member leaves or is removed is durable on this node and on
-//! its way to the others. `config_tables.rs` applies what a config file says about tables.
+//! Guarantees: an acknowledged catalog change, including its module bytes, is durable on a majority
+//! of the layout's nodes. A rejected definition or module changes nothing. An acknowledged leave or
+//! removal is durable on this node and spreads by gossip.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -26,29 +25,29 @@ use crate::protocol::message::Refusal;
 use crate::protocol::time::Now;
 use crate::reconcile::patience::{self, MAX_CHECK_TIME};
 
-/// The result of an upload.
+/// The result of a module upload.
 #[derive(Clone, Debug)]
 pub struct Upload {
     pub module: ModuleInfo,
-    /// False when the same bytes were current already.
+    /// False if the upload changed nothing, because the same module was already current.
     pub created: bool,
 }
 
-/// What the operator who uploads a module accepts.
+/// Options for a module upload.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct UploadTerms {
-    /// The module may break a law.
+    /// Accept the module even if it violates a merge law, such as commutativity.
     pub accept_unlawful: bool,
-    /// Stored items may become unreadable.
+    /// Apply the upload even if stored items may become unreadable.
     pub confirmed: bool,
-    /// The module is for tables that pin it: what is current stays so.
+    /// Add the module only for tables that pin its digest, without making it the current version.
     pub aside: bool,
 }
 
-/// A disk with less than this is full: a log grows by as much at a time.
+/// Free space below which the disk counts as full. The WAL grows in increments of this size.
 const FULL_DISK_BYTES: u64 = 1 << 20;
 
-/// Why a definition or module was refused.
+/// The reason that an administrative operation failed.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum AdminError {
     #[error("{0}")]
@@ -61,17 +60,17 @@ pub enum AdminError {
     NoSuchTable,
     #[error("no reconciler has this name or digest")]
     NoSuchReconciler,
-    /// Another operation of this kind is under way.
+    /// Another operation of the same kind is in progress on this node.
     #[error("{0}")]
     Busy(&'static str),
     /// The change would make stored items unreadable, and the operator has not confirmed it.
     #[error("{0}")]
     NeedsConfirm(String),
-    /// A trial on some of the items found harm. `name` is what the operator repeats to confirm the
-    /// change.
+    /// A dry run on sampled items found reads that would fail or change. The operator can confirm
+    /// the change by passing `name`.
     #[error("{found}; nothing was changed. Add ?confirm={name} if this is what you want")]
     WouldHarm { found: String, name: String, trials: Arc<[Report]> },
-    /// Another reason of the catalog.
+    /// The catalog rejected the change for a reason without a more specific variant.
     #[error(transparent)]
     Change(ChangeRefused),
     #[error("{}", PublishRefused::Unmet { needed: *needed, got: *got, may_be_taken: *may_be_taken })]
@@ -134,13 +133,13 @@ impl From<ModuleError> for AdminError {
     }
 }
 
-/// A panic on a blocking thread, as an error.
+/// Converts the panic or cancellation of a spawned task to an [`AdminError`].
 pub(super) fn joined<T>(result: Result<T, tokio::task::JoinError>) -> Result<T, AdminError> {
     result.map_err(|error| AdminError::Refused(Refusal::Storage(StoreError::Io(error.to_string()))))
 }
 
 impl Node {
-    /// Pauses after so many items were restored, so that clients come first.
+    /// Sleeps after restoring `items` items from a backup, to give client requests priority.
     pub async fn rest_after_restoring(&self, items: usize) {
         let rest_ms = self.machine.lock().rest_after_restoring_ms(items);
         if rest_ms > 0 {
@@ -148,13 +147,13 @@ impl Node {
         }
     }
 
-    /// Sets how this node keeps its replicas. Work that is under way goes on.
+    /// Updates the settings for background replica repair. Work in progress continues.
     pub fn set_upkeep(&self, upkeep: Upkeep) {
         self.machine.lock().set_upkeep(upkeep);
     }
 
-    /// Changes the catalog for this node itself, carries out the effects, and waits until the
-    /// change is durable here.
+    /// Modifies the local catalog and waits until the change is durable on this node. Peers learn
+    /// of it by gossip.
     pub(super) async fn change<T>(
         &self,
         change: impl FnOnce(&mut Catalog) -> T,
@@ -162,8 +161,8 @@ impl Node {
         self.decide(|machine, now| machine.change_catalog(now, change)).await
     }
 
-    /// Has the machine make a decision that gossip carries, carries out the effects, and waits
-    /// until the decision is durable here.
+    /// Applies `update` to the state machine's gossiped state, executes the effects, and waits
+    /// until the state is durable on this node.
     pub(super) async fn decide<T>(
         &self,
         decision: impl FnOnce(&mut Machine, Now) -> (T, Vec<Effect>),
@@ -180,12 +179,13 @@ impl Node {
         Ok(result)
     }
 
-    /// The lock to hold from reading a table's definition until a part of it is changed.
+    /// Returns the lock to hold during a read-modify-write of a table definition.
     pub fn editing(&self) -> Arc<tokio::sync::Mutex<()>> {
         self.editing.clone()
     }
 
-    /// Has the machine publish a change. Whoever makes or deletes a table calls [`Node::publish`].
+    /// Replicates a catalog change to a majority of nodes. To create or drop a table, use
+    /// [`Node::publish_catalog_change`], which also reserves or releases its name.
     pub(super) async fn spread(
         &self,
         change: CatalogChange,
@@ -205,7 +205,7 @@ impl Node {
             self.begin_notes_of(&table, timeout_ms).await;
         }
         match outcome {
-            // A change that this node's own disk did not take did not fail for lack of nodes.
+            // If the local disk is full, report that as the cause instead of the missed quorum.
             Ok(Err(PublishRefused::Unmet { .. })) if self.has_full_disk() => {
                 Err(StoreError::Full.into())
             }
@@ -217,19 +217,20 @@ impl Node {
         }
     }
 
-    /// Whether this node's disk takes no writes any more, not even deletions.
+    /// Returns whether the disk is too full even for deletions.
     fn has_full_disk(&self) -> bool {
         let figures = self.ports.store.figures();
         figures.disk_size_bytes > 0 && figures.disk_free_bytes < FULL_DISK_BYTES
     }
 
-    /// A node outside a cluster has no catalog worth changing.
+    /// Fails unless the node is ready. Before it has joined a cluster, catalog changes would be
+    /// meaningless.
     pub(super) fn ready_to_change(&self) -> Result<(), AdminError> {
         self.readiness().map_err(|why| AdminError::Refused(Refusal::NotReady(why)))
     }
 
-    /// Checks a module and makes it the current one of this name. The check takes
-    /// its own time; spreading it takes at most `timeout_ms`.
+    /// Validates a module and adds it to the reconciler `name`, by default as the current version.
+    /// `timeout_ms` limits replication, not validation.
     pub async fn add_reconciler(
         &self,
         name: &str,
@@ -245,8 +246,8 @@ impl Node {
             .filter(|known| known.current == digest || terms.aside)
             .and_then(|known| known.module(digest));
         let module = match known {
-            // The module was judged before. Whether enough nodes have it is asked again, since the
-            // client that sent it may not have been told.
+            // The module was already validated. Replicate it again anyway, because this may be a
+            // retry after a failed or lost response.
             Some(module) => module.clone(),
             None => {
                 let full = catalog.reconcilers().count() >= MAX_RECONCILERS;
@@ -271,7 +272,7 @@ impl Node {
         Ok(Upload { module, created: applied.changed })
     }
 
-    /// Judges a module, and keeps it here.
+    /// Validates a module on a blocking thread and installs it on this node.
     async fn take_in(
         &self,
         digest: Digest,
@@ -279,7 +280,8 @@ impl Node {
         accept_unlawful: bool,
     ) -> Result<ModuleInfo, AdminError> {
         let modules = self.ports.modules.clone();
-        // The sender is dropped with this future, when the client has gone.
+        // If the client disconnects, this future and the receiver are dropped, which cancels the
+        // validation.
         let (client, _waits) = oneshot::channel::<()>();
         let inspected = tokio::task::spawn_blocking(move || {
             let client = Rc::new(client);
@@ -299,7 +301,8 @@ impl Node {
         Ok(module)
     }
 
-    /// Tells the machine which modules can fold here, and what it should know of them.
+    /// Reports to the state machine which modules are loaded, and which of them deduplicate
+    /// retries.
     pub(crate) fn hold_modules(&self, digests: Vec<Digest>) {
         let modules = &self.ports.modules;
         let counting = digests.iter().copied();
@@ -310,7 +313,7 @@ impl Node {
         self.step(Input::ModulesHeld { digests });
     }
 
-    /// Lets this node begin to leave the cluster. A repeated call changes nothing.
+    /// Starts decommissioning this node. Idempotent.
     pub async fn leave(&self) -> Result<(), AdminError> {
         let _turn = self.changing.lock().await;
         self.ready_to_change()?;
@@ -319,7 +322,7 @@ impl Node {
         Ok(())
     }
 
-    /// Removes a dead member, by its name or id. Returns its name.
+    /// Removes a failed member, given its name or id, and returns its name.
     pub async fn remove_member(&self, member: &str) -> Result<String, AdminError> {
         let _turn = self.changing.lock().await;
         self.ready_to_change()?;
@@ -336,8 +339,7 @@ impl Node {
         Ok(name)
     }
 
-    /// Proposes the modules that are compiled into the server, where their names are still unknown
-    /// to the cluster.
+    /// Adds the built-in reconcilers to the catalog, unless the cluster already knows their names.
     pub async fn propose_built_ins(
         &self,
         modules: Vec<(&'static str, ModuleInfo)>,
@@ -349,7 +351,8 @@ impl Node {
             }
         })
         .await?;
-        // Modules that earlier releases do not know are in no digest, so the machine notices no change.
+        // Refresh explicitly: built-ins unknown to earlier releases are excluded from the catalog
+        // digest, so the state machine reports no change.
         self.refresh_catalog();
         Ok(())
     }

@@ -1,8 +1,7 @@
-//! Logs the changes of tables, modules and members that this node learns of.
+//! Logs changes to the catalog, the membership and peer liveness.
 //!
-//! Promises: every change gets a line on every node that hears of it, with the old state and the
-//! new one; the node through which it was made names the client that asked for it in a line of its
-//! own.
+//! Guarantees: every node logs each change that it observes, with the old and the new state. The
+//! node that received the request also logs which client sent it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,11 +13,11 @@ use crate::protocol::machine::Machine;
 use crate::protocol::membership::Status;
 use crate::table_changes;
 
-/// How many changes of one kind that come at once get a line each. A node that joins learns of all
-/// tables at once, and one number says that better.
+/// Maximum number of simultaneous changes logged individually. Larger batches, such as when a node
+/// joins, are logged as a count.
 const MAX_LINES: usize = 16;
 
-/// What a change asks for, compared with what the catalog has.
+/// Describes a requested change relative to the current catalog, for the log.
 pub fn tell_request(catalog: &Catalog, change: &CatalogChange) -> String {
     match change {
         CatalogChange::SetTable { name, definition, .. } => {
@@ -48,7 +47,7 @@ pub fn tell_request(catalog: &Catalog, change: &CatalogChange) -> String {
     }
 }
 
-/// What a key allows and until when.
+/// Describes an access key's name, permissions and expiry time.
 fn tell_key(key: &Key) -> String {
     let allow: Vec<String> = key.allow.iter().map(ToString::to_string).collect();
     let until = match key.expires_us {
@@ -58,7 +57,7 @@ fn tell_key(key: &Key) -> String {
             format!("until {}", humantime::format_rfc3339_seconds(at))
         }
     };
-    // A name may hold any characters.
+    // Quote and escape the key's name, which may contain any characters.
     format!("{:?}, {} {until}", key.name, allow.join(" "))
 }
 
@@ -84,7 +83,7 @@ fn table_change(before: Option<&TableDefinition>, after: Option<&TableDefinition
     }
 }
 
-/// What differs between two catalogs: a text for each table and reconciler.
+/// Returns one line for each table, reconciler and access key that differs between two catalogs.
 fn catalog_changes(before: &Catalog, after: &Catalog) -> Vec<String> {
     let mut changes = Vec::new();
     let tables = before.tables().chain(after.tables()).map(|(name, _)| name);
@@ -109,7 +108,7 @@ fn catalog_changes(before: &Catalog, after: &Catalog) -> Vec<String> {
         };
         match (current(before), current(after)) {
             (was, is) if was == is => {}
-            // Every cluster has these from its founding.
+            // Do not log built-in reconcilers, which every cluster has from bootstrap.
             (None, Some(is)) if is_built_in(is) => {}
             (None, Some(is)) => changes.push(format!("reconciler {name}: made with {is}")),
             (Some(was), Some(is)) => changes.push(format!("reconciler {name}: {was} → {is}")),
@@ -138,15 +137,15 @@ fn log(changes: Vec<String>) {
     }
 }
 
-/// Logs what differs between two catalogs.
+/// Logs the differences between two versions of the catalog.
 pub fn log_catalog(before: &Catalog, after: &Catalog) {
     log(catalog_changes(before, after));
 }
 
-/// The members by name, each with its description for the log.
+/// A one-line description of each cluster member, by name.
 pub type Members = BTreeMap<Arc<str>, String>;
 
-/// The members as the machine knows them.
+/// Describes each member's status, address, zone and weight.
 pub fn members(machine: &Machine) -> Members {
     let members = machine.membership().members();
     let tell = |member: &crate::protocol::membership::Member| {
@@ -161,7 +160,7 @@ pub fn members(machine: &Machine) -> Members {
     members.map(|member| (member.name.clone(), tell(member))).collect()
 }
 
-/// Logs what differs between two states of the members.
+/// Logs the members that were added or whose description changed.
 pub fn log_members(before: &Members, after: &Members) {
     let changed = after.iter().filter(|(name, is)| before.get(*name) != Some(is));
     let told = changed.map(|(name, is)| match before.get(name) {
@@ -171,10 +170,10 @@ pub fn log_members(before: &Members, after: &Members) {
     log(told.collect());
 }
 
-/// The other members by name, and whether each seems to be up.
+/// Whether the failure detector considers each peer up, by name.
 pub type Reach = BTreeMap<Arc<str>, bool>;
 
-/// The members that this node hears.
+/// Returns the liveness of all peers that have not been removed.
 pub fn reach(machine: &Machine) -> Reach {
     let membership = machine.membership();
     let me = membership.me().node;
@@ -185,7 +184,8 @@ pub fn reach(machine: &Machine) -> Reach {
         .collect()
 }
 
-/// The members that went silent and those that came back. New members are logged as members.
+/// Returns one line for each peer that went down or came back up. New members are logged
+/// separately.
 fn reach_changes(before: &Reach, after: &Reach) -> Vec<String> {
     let told = after.iter().filter_map(|(name, is_up)| {
         let was_up = before.get(name)?;
@@ -198,7 +198,7 @@ fn reach_changes(before: &Reach, after: &Reach) -> Vec<String> {
     told.collect()
 }
 
-/// Logs those changes, and which members are silent, if any.
+/// Logs liveness changes, followed by a warning that lists any unreachable members.
 pub fn log_reach(before: &Reach, after: &Reach) {
     let changes = reach_changes(before, after);
     let silent = after.iter().filter(|(_, is_up)| !**is_up);
@@ -224,14 +224,14 @@ pub fn log_reach(before: &Reach, after: &Reach) {
     }
 }
 
-/// The form in which a table's items are stored.
+/// The representation of a table's stored items.
 #[derive(PartialEq, Eq)]
 enum Form<'c> {
-    /// As the clients' values.
+    /// Items hold the values exactly as clients wrote them.
     Values,
-    /// As states of the data type that this reconciler is.
+    /// Items hold the internal state of the named data type, such as a CRDT.
     States(&'c str),
-    /// The reconciler was deleted, and its kind is no longer known.
+    /// The table's reconciler was deleted, so the format is unknown.
     Unknown,
 }
 
@@ -253,8 +253,8 @@ fn form<'c>(catalog: &Catalog, definition: &'c TableDefinition) -> Form<'c> {
     }
 }
 
-/// Whether a table with a new definition could not read the items that it has stored: plain values
-/// are not states of a data type, and no data type reads the states of another.
+/// Returns whether a new table definition would make stored items unreadable, by switching between
+/// plain values and a data type, or between two data types.
 pub fn makes_unreadable(
     catalog: &Catalog,
     before: &TableDefinition,
@@ -310,12 +310,13 @@ mod tests {
                 assert_eq!(found, expected, "{before:?} → {after:?}");
             }
         }
-        // One version of a reconciler may be a data type and another one not.
+        // Two versions of the same reconciler can use different storage formats.
         catalog.set_reconciler("lww", module(b"other", ModuleKind::DataType));
         let pinned =
             TableDefinition { reconciler_digest: Some(Digest::of(b"lww")), ..with(Some("lww")) };
         assert!(makes_unreadable(&catalog, &pinned, &with(Some("lww"))));
-        // The kind of a deleted reconciler is unknown.
+        // The storage format of a deleted reconciler is unknown, so switching away from it is
+        // unsafe.
         assert!(makes_unreadable(&catalog, &with(Some("gone")), &with(None)));
         let again = makes_unreadable(&catalog, &with(Some("gone")), &with(Some("gone")));
         assert!(!again);

@@ -1,19 +1,15 @@
-//! Applies what a node's config file says about tables.
+//! Applies the table definitions in a node's config file to the cluster's catalog.
 //!
-//! The cluster's tables can also be changed while it runs, and the last change counts. A config
-//! file says something new only where it was edited: this node keeps what the file said before, and
-//! compares setting by setting.
+//! Tables can also be changed at runtime, and the last change wins. The node therefore stores the
+//! definitions that it last applied, and applies only the settings that were edited since.
 //!
-//! Promises: a file that was not edited changes nothing; an edited setting changes that setting and
-//! no other; a node that reads its file for the first time only proposes tables, so that what the
-//! cluster knows of them counts more. An edit that cannot be made, because it does not fit the
-//! table as the cluster has it or would make stored items unreadable, is logged at each start until
-//! it is settled, and has no other effect.
+//! Guarantees: an unedited file changes nothing, and an edited setting changes only that setting.
+//! When a node first reads its file, existing cluster definitions take precedence. An edit that
+//! conflicts with the table or would make items unreadable is not applied, and is logged at each
+//! startup until resolved.
 //!
-//! A setting that a node's release is too old to know waits until that node is upgraded.
-//!
-//! Edits wait until this node is ready: a node that has just started may not have heard yet what
-//! was changed while it was down.
+//! A setting is deferred until every node runs a release that supports it. All edits are deferred
+//! until this node is ready, because its catalog may be stale just after startup.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
@@ -29,27 +25,27 @@ use crate::protocol::id::TableId;
 use crate::table_changes::{self, Settings};
 use crate::table_spec;
 
-/// The record of what the config file said last time.
+/// Name of the metadata record that holds the table definitions last applied from the config file.
 const CONFIG_RECORD: &str = "config-tables";
-/// How often to check whether this node is ready.
+/// Interval between readiness checks before the config file's edits are applied.
 const READY_POLL: Duration = Duration::from_millis(50);
 
-/// How often to try again what waits for other nodes.
+/// Interval between retries of edits that are waiting for other nodes.
 const WAIT_POLL: Duration = Duration::from_secs(5);
-/// How long the node waits for the names of new tables, in milliseconds: the first strict table begins
-/// when all nodes have agreed to it.
+/// Timeout for reserving the names of new tables. The first strict table must wait until all nodes
+/// have bootstrapped the Raft groups.
 const NAME_TIMEOUT_MS: u64 = 10_000;
 
-/// Definitions by the tables' names, as they are recorded.
+/// Table definitions by table name, in their persisted form.
 type Definitions = record::ConfigTables;
 
-/// The tables of a config file.
+/// The table definitions in a config file.
 #[derive(Clone, Debug, Default)]
 pub struct ConfigTables {
-    /// The file's name in the log.
+    /// The config file's name, for log messages.
     pub file: String,
     pub tables: Definitions,
-    /// The settings that stand in the file, by table: all others are defaults.
+    /// Per table, the settings that the file specifies explicitly. All others are defaults.
     pub named: BTreeMap<String, BTreeSet<String>>,
 }
 
@@ -59,22 +55,22 @@ impl From<Definitions> for ConfigTables {
     }
 }
 
-/// The result of an edit.
+/// The planned effect of a config file edit on one table.
 enum Edit {
-    /// The cluster has this setting already.
+    /// The catalog needs no update for this table.
     Nothing,
     Set(Box<TableDefinition>),
-    /// The table is new, and nobody can say yet whether the name is free.
+    /// The table is new, and its name could not be reserved yet.
     Wait(AdminError),
 }
 
 impl ConfigTables {
-    /// The settings of a table that were edited since the file had these.
+    /// Returns the table's settings that differ from the previously applied definition.
     fn edits(&self, name: &str, said: Option<&TableDefinition>) -> Settings {
         let now = &self.tables[name];
         match said {
             Some(said) => table_changes::edits(said, now),
-            // The table is new in the file: only the settings that the file names count.
+            // The table is new in the file, so treat only its explicit settings as edits.
             None => {
                 let mut settings = now.to_json();
                 let named = self.named.get(name);
@@ -85,8 +81,8 @@ impl ConfigTables {
     }
 }
 
-/// Makes the edits of a config file once the node is ready, and those that wait for other nodes after
-/// that. `said` is what the file has said with effect.
+/// Applies the config file's edits once the node is ready, and retries deferred ones. `applied`
+/// holds the definitions that have already taken effect.
 async fn keep_editing(
     node: Weak<Node>,
     config: ConfigTables,
@@ -105,7 +101,8 @@ async fn keep_editing(
             let mut waits = waits.map(|refused| refused.to_string());
             let edited = node.make_edits(&now, said.clone(), is_first, &mut waits);
             let edited = edited.await;
-            // Tables that wait for seeds are made as soon as those are there.
+            // Keep polling quickly while seed nodes are unreachable, so that the tables are created
+            // as soon as they respond.
             let waits_for_seeds = is_early && waits.is_some() && edited.is_ok();
             if !waits_for_seeds {
                 node.makes_tables.store(false, Ordering::Relaxed);
@@ -132,13 +129,14 @@ async fn keep_editing(
 }
 
 impl Node {
-    /// Whether seeds have not answered for which strict tables may have to wait.
+    /// Returns whether any seed node has not responded yet, which can delay the creation of strict
+    /// tables.
     fn has_silent_seeds(&self) -> bool {
         !self.machine.lock().membership().silent_seeds().is_empty()
     }
 
-    /// Whether the tables of the config file are about to be made, so that clients should wait. They
-    /// do not wait for seeds, which may be started only when this node is ready.
+    /// Returns whether readiness must wait for the config file's tables. False if they are blocked
+    /// on seed nodes, which may be started only after this node is ready.
     pub(super) fn is_making_tables(&self) -> bool {
         let waits = || {
             let has_tried = lock(&self.unmade_table).is_some();
@@ -147,7 +145,8 @@ impl Node {
         self.makes_tables.load(Ordering::Relaxed) && !waits()
     }
 
-    /// Whether a table that this node does not know is none, or why that cannot be said yet.
+    /// Succeeds if an unknown table can safely be reported as nonexistent. Otherwise returns the
+    /// reason that the catalog may be incomplete.
     pub fn knows_all_tables(&self) -> Result<(), String> {
         self.readiness()?;
         let catalog = self.catalog();
@@ -158,8 +157,7 @@ impl Node {
         }
     }
 
-    /// Applies what the config file says about tables, where it was edited since this node last
-    /// read it.
+    /// Applies the table settings that were edited in the config file since this node last read it.
     pub async fn apply_config_tables(
         &self,
         config: impl Into<ConfigTables>,
@@ -190,7 +188,7 @@ impl Node {
         let is_missing = |(name, definition): (&String, &TableDefinition)| {
             definition.is_strict() && catalog.table(name).is_none()
         };
-        // Clients that come as soon as the node is ready must find them.
+        // Delay readiness until the strict tables exist, so that the first clients find them.
         let makes_tables = is_first && config.tables.iter().any(is_missing);
         self.makes_tables.store(makes_tables, Ordering::Relaxed);
         let node = Arc::downgrade(&self.arc());
@@ -198,8 +196,9 @@ impl Node {
         Ok(())
     }
 
-    /// The part of the file whose settings every node knows, and why the rest has to wait. A strict
-    /// table waits as a whole: without that setting it would be another table for good.
+    /// Returns the part of the config that all nodes' releases support, and the reason for
+    /// deferring the rest. A strict table is deferred entirely, because it would otherwise be
+    /// created permanently as another kind of table.
     fn known_to_all(&self, config: &ConfigTables) -> (ConfigTables, Option<ChangeRefused>) {
         let (mut now, mut waits) = (config.clone(), None);
         now.tables.retain(|name, definition| {
@@ -220,7 +219,8 @@ impl Node {
         (now, waits)
     }
 
-    /// What the file said when this node last read it; none if it never did.
+    /// Loads the definitions last applied from the config file, or `None` if the node has never
+    /// read it.
     fn said_before(&self) -> Result<Option<Definitions>, AdminError> {
         let Some(bytes) = self.ports.store.meta(CONFIG_RECORD)? else {
             return Ok(None);
@@ -238,7 +238,7 @@ impl Node {
         Ok(())
     }
 
-    /// Refuses a file that names a module which does not exist.
+    /// Rejects a config file that refers to a nonexistent module.
     fn check_config(&self, config: &ConfigTables) -> Result<(), AdminError> {
         let catalog = self.catalog();
         for (name, definition) in &config.tables {
@@ -257,9 +257,9 @@ impl Node {
         Ok(())
     }
 
-    /// Makes the tables that the cluster does not know, when the node reads the file for the first
-    /// time. Returns what was proposed: the node may be about to join a cluster of 0.1, so that
-    /// later settings and strict tables follow as edits.
+    /// On the first read of the config file, creates the tables that the cluster does not have, and
+    /// returns the proposed definitions. Strict tables and newer settings follow as edits, because
+    /// the node may be joining a 0.1 cluster.
     async fn propose(&self, config: &ConfigTables) -> Result<Definitions, AdminError> {
         let _turn = self.changing.lock().await;
         let tables = config.tables.iter();
@@ -278,8 +278,9 @@ impl Node {
         Ok(said)
     }
 
-    /// Makes the file's edits. Returns what the file has said with effect. The first time it only
-    /// says what has not been decided yet. `waits` gets the reason if something has to wait.
+    /// Applies the config file's edits and returns the definitions now in effect. On the first
+    /// read, existing cluster settings take precedence. Sets `deferral_reason` if an edit must be
+    /// retried.
     async fn make_edits(
         &self,
         config: &ConfigTables,
@@ -287,7 +288,7 @@ impl Node {
         is_first: bool,
         waits: &mut Option<String>,
     ) -> Result<Definitions, AdminError> {
-        // No operator can change a table through this node meanwhile.
+        // Block concurrent table changes through this node's API.
         let _editing = self.editing.clone().lock_owned().await;
         let _turn = self.changing.lock().await;
         let mut now_said = config.tables.clone();
@@ -298,7 +299,8 @@ impl Node {
             if let Ok(Edit::Set(definition)) = &edited {
                 edited = match self.may_make(name, definition, until_ms).await {
                     Ok(true) => edited,
-                    // Another node has made it.
+                    // Another node created the table first, so plan the edit again against its
+                    // definition.
                     Ok(false) => self.edit(config, name, said.get(name), is_first).await,
                     Err(error) => Ok(Edit::Wait(error)),
                 };
@@ -320,7 +322,8 @@ impl Node {
                         "an edit of the config file was not applied; undo it, or make the change \
                          with `kinfold table set`"
                     );
-                    // The edit is tried again at the next start.
+                    // Keep the old definition as applied, so that the edit is retried at the next
+                    // startup.
                     match said.get(name) {
                         Some(said) => now_said.insert(name.clone(), said.clone()),
                         None => now_said.remove(name),
@@ -350,7 +353,8 @@ impl Node {
         Ok(now_said)
     }
 
-    /// Whether an edit may be made: the name of a new table must be its own.
+    /// Reserves the table's name unless the table exists. Returns false if another node has just
+    /// created it.
     async fn may_make(
         &self,
         name: &str,
@@ -364,7 +368,8 @@ impl Node {
         Ok(!matches!(named, Named::Theirs))
     }
 
-    /// The table's definition after the file's edits, or why they cannot be made.
+    /// Computes a table's definition after the config file's edits, or the reason that they cannot
+    /// be applied.
     async fn edit(
         &self,
         config: &ConfigTables,
@@ -375,7 +380,8 @@ impl Node {
         let mut edits = config.edits(name, said);
         let catalog = self.catalog();
         if is_first {
-            // A table that is missing was deleted.
+            // A proposed table that is missing from the catalog has been dropped, so ignore its
+            // settings.
             let is_gone = catalog.table(name).is_none();
             edits.retain(|setting, _| !is_gone && !catalog.is_decided(name, setting));
         }
@@ -383,7 +389,7 @@ impl Node {
             return Ok(Edit::Nothing);
         }
         if is_first && said.is_none() && catalog.is_deleted(name) {
-            // An operator deleted it before this node came.
+            // Do not recreate a table that an operator dropped before this node joined.
             return Ok(Edit::Nothing);
         }
         let Some(present) = catalog.table(name) else {
@@ -414,7 +420,7 @@ impl Node {
                     "{found}; `kinfold table set {name} … --confirm {name}` does it all the same"
                 ));
             }
-            // An edit of the file is made even when it cannot be tried first.
+            // Apply a config file edit even if its dry run could not be completed.
             Err(error) => tracing::warn!(table = name, %error, "an edit is made untried"),
             Ok(()) => {}
         }

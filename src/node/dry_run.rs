@@ -1,15 +1,15 @@
-//! Dry runs: show what a module would make of the items that a table stores, before it is live.
+//! Dry runs: preview how a module would merge a table's stored items before it is deployed.
 //!
-//! A dry run goes over all partitions of the table, reads each from one replica (see
-//! `protocol/pages/page.rs`), and has the candidate and the table's present module fold the items,
-//! side by side. Promises: nothing is written, and a module that comes as bytes is not kept;
-//! folding happens on a thread and in a sandbox of its own, which rests as long as it works, so
-//! that the folds of requests do not wait for it; memory holds two pages, some examples and a
-//! figure for each item tried; the dry run ends when its client has gone, at its limit, or after
-//! [`MAX_DURATION`].
+//! A dry run scans each partition from one replica, and merges the items with both the candidate
+//! and the current module.
 //!
-//! Not promised: anything about values that were folded when they were written (an eager table
-//! stores few siblings), nor about items that are missing on the replicas that answered.
+//! Guarantees: nothing is written, and an uploaded candidate is not stored. Merges run in a
+//! separate thread and sandbox at a 50% duty cycle, so they do not delay requests. Memory use is
+//! two pages, the examples and a cost sample per item. The run stops when the client disconnects,
+//! at the item limit, or after [`MAX_DURATION`].
+//!
+//! Not covered: conflicts that were already merged at write time, and items missing from the
+//! replicas that were read.
 
 pub mod tally;
 mod trial;
@@ -32,65 +32,65 @@ use crate::protocol::siblings::SiblingSet;
 use crate::reconcile::patience::{self, MAX_CHECK_TIME};
 use std::sync::atomic::Ordering;
 
-/// How many items are tried by default.
+/// Default number of items tested by a dry run.
 pub const DEFAULT_LIMIT: u64 = 1_000;
-/// How many items can be tried at most: their figures are kept until the end,
-/// some 32 bytes for each.
+/// Maximum number of items tested by a dry run. About 32 bytes of cost samples are kept per item.
 pub const MAX_LIMIT: u64 = 100_000;
-/// How long a dry run may take. It rests half of that.
+/// Time limit of a dry run. Throttling takes up half of it.
 pub const MAX_DURATION: Duration = Duration::from_secs(600);
-/// How many items a page has at most.
+/// Maximum number of items per page scanned by a dry run.
 const PAGE_ITEMS: u32 = 512;
-/// How often pages that no replica gave are asked for again, in the whole dry run: enough for a
-/// node that is just starting, and an end where a node is gone.
+/// Total number of failed page reads retried per dry run: enough for a restarting node, but bounded
+/// if a node stays down.
 const MAX_RETRIES: u32 = 20;
-/// How long to wait before a page is asked for again.
+/// Delay before a failed page read is retried.
 const PAGE_RETRY: Duration = Duration::from_millis(200);
-/// The longest rest between two pages.
+/// Maximum throttling delay between two page reads.
 const MAX_PAGE_REST: Duration = Duration::from_millis(100);
-/// The thread rests once it has worked for this long: a system cannot sleep for much less.
+/// Work time that accumulates before the merge thread sleeps. Much shorter sleeps are imprecise.
 const REST_EVERY: Duration = Duration::from_millis(2);
 
-/// The module that is tried.
+/// The module that a dry run tests.
 #[derive(Clone, Debug)]
 pub enum Candidate {
-    /// A module that the catalog knows.
+    /// A module that is already in the catalog.
     Known(ModuleInfo),
-    /// A module that the client sent along.
+    /// A module sent in the dry run request.
     Bytes(Bytes),
 }
 
-/// What the client asks for.
+/// The parameters of a dry run.
 #[derive(Clone, Debug)]
 pub struct DryRunPlan {
     pub table: Arc<Table>,
     pub candidate: Candidate,
-    /// How many items are tried at most, 1..=[`MAX_LIMIT`].
+    /// Maximum number of items to test, 1..=[`MAX_ITEM_LIMIT`].
     pub limit: u64,
-    /// How many examples of each kind are kept at most, 1..=[`tally::MAX_LISTED`].
+    /// Maximum number of examples per outcome, 1..=[`comparison::MAX_REQUESTED_EXAMPLES`].
     pub examples: usize,
 }
 
-/// How far a dry run is.
+/// The progress of a running dry run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Progress {
-    /// Whether the candidate's laws are being checked, before anything else.
+    /// Whether the candidate's merge laws are being checked, which happens before any item is
+    /// tested.
     pub checking_laws: bool,
     pub partitions_done: u64,
     pub partitions: u64,
-    /// Items that were read.
+    /// Number of items scanned so far.
     pub items: u64,
-    /// How many of them are to be tried, and how many were.
+    /// Number of scanned items that were selected for testing.
     pub found: u64,
     pub tried: u64,
 }
 
-/// Why a dry run ended before it had read everything.
+/// The reason that a dry run stopped before scanning the entire table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Stopped {
-    /// As many items as the client asked for have been tried.
+    /// The requested number of items has been tested.
     Limit,
-    /// [`MAX_DURATION`] has passed.
+    /// The dry run reached its time limit.
     Time,
 }
 
@@ -98,21 +98,21 @@ pub enum Stopped {
 #[derive(Clone, Debug)]
 pub struct Report {
     pub table: Arc<Table>,
-    /// The candidate. Its lawfulness is that of its upload, or of the check that bytes went through
-    /// here. None: the table was tried without a module.
+    /// The tested module with the result of its law check, or `None` if the table was tested
+    /// without a module.
     pub candidate: Option<ModuleInfo>,
-    /// Whether the candidate came as bytes.
+    /// Whether the candidate module was sent in the request rather than taken from the catalog.
     pub is_upload: bool,
-    /// Whether this is the trial of a sample before a change.
+    /// Whether this report comes from the automatic check of sampled items before a catalog change.
     pub is_sample: bool,
     pub limit: u64,
     pub partitions: u64,
     pub partitions_read: u64,
-    /// Partitions of which no replica answered.
+    /// Number of partitions for which no replica responded.
     pub partitions_unread: u64,
-    /// How many partitions and items were read from each replica.
+    /// The numbers of partitions and items read from each replica.
     pub replicas: BTreeMap<NodeId, (u64, u64)>,
-    /// Items that were read.
+    /// Total number of items scanned.
     pub items: u64,
     pub tally: Tally,
     pub stopped: Option<Stopped>,
@@ -120,30 +120,30 @@ pub struct Report {
 }
 
 impl Report {
-    /// Whether all stored items were read.
+    /// Returns whether the dry run scanned all stored items.
     pub fn is_complete(&self) -> bool {
         self.stopped.is_none() && self.partitions_unread == 0
     }
 }
 
-/// A dry run under way. It ends when this is dropped.
+/// Handle to a dry run in progress. Dropping it cancels the run.
 pub struct Running {
     pub progress: watch::Receiver<Progress>,
     pub report: oneshot::Receiver<Result<Report, AdminError>>,
 }
 
-/// What the folding thread gets: rows from one replica.
+/// Rows read from one replica, passed to the merge thread.
 struct Batch {
     from: NodeId,
     rows: Vec<(ItemKey, SiblingSet)>,
 }
 
-/// A dry run that is ready to begin.
+/// A dry run whose modules have been compiled.
 struct Ready {
     pair: Pair,
     candidate: ModuleInfo,
     seed: Option<u64>,
-    /// Allows one dry run at a time.
+    /// Held until the dry run ends, so that only one runs at a time.
     permit: tokio::sync::OwnedSemaphorePermit,
 }
 
@@ -152,7 +152,8 @@ fn busy() -> AdminError {
 }
 
 impl Node {
-    /// Begins a dry run. Modules that cannot be run are refused at once.
+    /// Starts a dry run. Fails immediately if the module is invalid or another dry run is in
+    /// progress.
     pub async fn dry_run(&self, plan: DryRunPlan) -> Result<Running, AdminError> {
         self.readiness().map_err(|why| AdminError::Refused(Refusal::NotReady(why)))?;
         let permit = self.dry_runs.clone().try_acquire_owned();
@@ -182,8 +183,8 @@ impl Node {
         };
         self.runtime.spawn(async move {
             let mut report = report;
-            // The client has gone: this drops the work that is under way, and the folding thread
-            // finds its queue closed.
+            // If the client disconnects, the scan is dropped, which closes the merge thread's
+            // queue.
             let done = tokio::select! {
                 done = looking.run(ready) => done,
                 () = report.closed() => return,
@@ -195,7 +196,7 @@ impl Node {
         Ok(Running { progress: shown, report: awaited })
     }
 
-    /// How many partitions there are.
+    /// Returns the number of partitions, or 0 if no layout is known yet.
     pub fn partition_count(&self) -> u32 {
         let machine = self.machine.lock();
         let ring = machine.reading_ring();
@@ -203,7 +204,8 @@ impl Node {
     }
 }
 
-/// The bytes of a module that the catalog knows.
+/// Loads the bytes of a module from the catalog. Fails if it has not been replicated to this node
+/// yet.
 fn stored(modules: &dyn Modules, digest: Digest) -> Result<Bytes, AdminError> {
     modules.bytes(digest)?.ok_or_else(|| {
         AdminError::Refused(Refusal::NotReady(format!(
@@ -216,7 +218,7 @@ fn invalid(error: crate::reconcile::trial::TrialError) -> AdminError {
     AdminError::InvalidModule(error.to_string())
 }
 
-/// The table as it would be with this module.
+/// Returns a copy of the table that uses `module` as its reconciler.
 fn folded_with(table: &Table, module: ModuleInfo) -> Arc<Table> {
     let mut table = table.clone();
     let named = table.definition.reconciler.take();
@@ -226,7 +228,7 @@ fn folded_with(table: &Table, module: ModuleInfo) -> Arc<Table> {
     Arc::new(table)
 }
 
-/// Prepares both modules. Blocks while they compile.
+/// Compiles the candidate and the current module in a new sandbox. Blocks.
 fn prepare(
     modules: &dyn Modules,
     table: Arc<Table>,
@@ -272,7 +274,7 @@ fn prepare(
     })
 }
 
-/// Sleeps now and then for as long as the thread has worked.
+/// Limits a thread to a 50% duty cycle by sleeping as long as it has worked.
 #[derive(Default)]
 struct Rest {
     owed: Duration,
@@ -292,7 +294,8 @@ fn since(clock: &dyn Clock, begun_us: u64) -> Duration {
     Duration::from_micros(clock.now().wall_us.saturating_sub(begun_us))
 }
 
-/// Folds batches until the queue is closed, on a thread where that may take long.
+/// Tests batches of items until the queue closes or the deadline passes. Must run on a blocking
+/// thread.
 fn fold_all(
     ready: Ready,
     clock: &dyn Clock,
@@ -330,18 +333,18 @@ fn fold_all(
     (tally, lawfulness)
 }
 
-/// The siblings of these items that a module can be tried with.
+/// Returns the sibling sets that are worth testing: conflicts, or all items of a data type.
 fn sets_of(items: Vec<PageItem>, keeps_states: bool) -> Vec<(ItemKey, SiblingSet)> {
     let sets = items.into_iter().filter_map(|item| match item.response {
         Response::Siblings { set, .. } => Some((item.key, set)),
         _ => None,
     });
-    // A single version has nothing to be merged with.
+    // A single plain value is never passed to the merge module.
     let is_wanted = |(_, set): &(ItemKey, SiblingSet)| keeps_states || set.len() > 1;
     sets.filter(is_wanted).collect()
 }
 
-/// The part of a dry run that reads the partitions.
+/// Scans the table's partitions for a dry run and feeds the merge thread.
 struct Looking {
     node: Arc<Node>,
     table: Arc<Table>,
@@ -357,7 +360,7 @@ impl Looking {
         let deadline_ms = begun_ms + MAX_DURATION.as_millis() as u64;
         let mut candidate = ready.candidate.clone();
         let keeps_states = candidate.kind.takes_operations() || self.table.is_data_type();
-        // One batch waits while another is folded.
+        // Buffer one batch while another is being merged.
         let (give, batches) = mpsc::channel(1);
         let (clock, progress) = (self.node.ports.clock.clone(), self.progress.clone());
         let folding = self
@@ -410,7 +413,7 @@ impl Looking {
         });
     }
 
-    /// Goes through one partition, page by page.
+    /// Scans one partition page by page and sends its items to the merge thread.
     async fn look(
         &mut self,
         partition: Partition,
@@ -429,7 +432,7 @@ impl Looking {
                 return Ok(());
             }
             if *found >= self.limit {
-                // Only a further read would tell whether items are left.
+                // Report the limit as reached, although there may be no further items.
                 report.stopped = Some(Stopped::Limit);
                 return Ok(());
             }
@@ -453,7 +456,7 @@ impl Looking {
             rows.truncate(room);
             *found += rows.len() as u64;
             if !rows.is_empty() && give.send(Batch { from, rows }).await.is_err() {
-                // The thread has ended, because its time is over.
+                // The merge thread has exited because it reached the deadline.
                 report.stopped = Some(Stopped::Time);
                 return Ok(());
             }
@@ -461,7 +464,7 @@ impl Looking {
                 report.stopped = Some(Stopped::Limit);
                 return Ok(());
             }
-            // Clients come first: the stores and the network rest, too.
+            // Throttle the scan too, to leave disk and network capacity for clients.
             tokio::time::sleep(since(&*clock, begun_us).min(MAX_PAGE_REST)).await;
             let Some(next) = page.next else {
                 report.partitions_read += 1;
@@ -473,7 +476,7 @@ impl Looking {
         }
     }
 
-    /// One page; none when no replica gives it.
+    /// Reads one page, retrying on failure. Returns `None` once the retry budget is exhausted.
     async fn page(
         &mut self,
         place: &Place,

@@ -1,8 +1,9 @@
-//! Readers of the changes of strict tables.
+//! Serves the change feed of strict tables.
 //!
-//! A cursor has the place of the reader in each group. All groups are asked at once; those without
-//! news answer without a look at their stores. While a reader waits, this node hears what changes in
-//! its own copies, and asks only those groups. It asks groups of which it has no copy every second.
+//! A cursor holds one position per Raft group. All groups are polled in parallel, and those without
+//! changes respond without reading their store. During a long poll, local replicas signal their
+//! changes, so only those groups are polled again. Groups without a local replica are polled every
+//! second.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -27,33 +28,33 @@ use crate::protocol::strict::request::{
 };
 use crate::protocol::strict::storage::StrictRequest;
 
-/// How long the groups may take to answer, in milliseconds: a change of leaders is waited for.
+/// Timeout for a Raft group's response, long enough to span a leader election.
 const TIMEOUT_MS: u64 = 5_000;
-/// How often a reader looks whether anything changed in groups of which this node has no copy, or
-/// that had more to tell, in milliseconds.
+/// Poll interval for Raft groups that have no local replica or have more changes pending.
 const LOOK_ELSEWHERE_MS: u64 = 1_000;
-/// The same for all groups: this node may be behind the others.
+/// Fallback poll interval for Raft groups with a local replica, which may be lagging.
 const LOOK_MS: u64 = 10_000;
-/// The shortest time between two looks: what changes at once comes together.
+/// Delay between a change notification and the next poll, so that a burst of changes is returned
+/// together.
 const REST: Duration = Duration::from_millis(10);
-/// About how many bytes of items one group tells at a time: some hundred groups may have changes.
+/// Approximate size limit of one Raft group's response. Hundreds of groups may respond at once.
 const MAX_GROUP_BYTES: u32 = 64 << 10;
 
-/// Makes the question to a group.
+/// Builds the request sent to each Raft group: a change feed read or a history read.
 type Asking<'a> = &'a (dyn Fn(Following) -> Ask + Sync);
 
-/// Readers who wait for changes of strict tables.
+/// Registry of the clients that are long-polling change feeds of strict tables.
 #[derive(Default)]
 pub(crate) struct Followers {
-    /// How many tables are followed, for a look without the lock.
+    /// Number of tables with subscribers, readable without taking the lock.
     count: AtomicUsize,
     tables: Mutex<BTreeMap<TableId, Arc<Heard>>>,
 }
 
-/// What this node has heard of a table's changes since somebody waits for them.
+/// Wakes a table's change feed subscribers when a local replica applies writes.
 #[derive(Default)]
 struct Heard {
-    /// How often each partition changed here.
+    /// Number of local commits that changed the table, per partition.
     changes: Mutex<BTreeMap<Partition, u64>>,
     changed: Notify,
 }
@@ -71,7 +72,7 @@ impl Heard {
 }
 
 impl Followers {
-    /// Wakes the readers whose tables this request to the store changes.
+    /// Wakes the subscribers of the tables that this store request modifies.
     pub fn on_store(&self, request: &StoreRequest) {
         let StoreRequest::Strict(StrictRequest::Commit(commit)) = request else {
             return;
@@ -90,14 +91,14 @@ impl Followers {
         }
     }
 
-    /// Wakes all, since the node is about to stop.
+    /// Wakes all subscribers so that they can respond before the node shuts down.
     pub fn end(&self) {
         let tables = lock(&self.tables);
         tables.values().for_each(|heard| heard.changed.notify_waiters());
     }
 }
 
-/// One reader, for as long as it waits.
+/// Registers one long-polling client as a table's subscriber until dropped.
 struct Waiting<'n> {
     followers: &'n Followers,
     table: TableId,
@@ -116,8 +117,8 @@ impl<'n> Waiting<'n> {
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
         let mut tables = lock(&self.followers.tables);
-        // It lets go under the lock, so that of two that end at once the second one sees that
-        // nobody is left.
+        // Drop the reference under the lock, so that the last of several concurrent drops removes
+        // the entry.
         drop(std::mem::take(&mut self.heard));
         if tables.get(&self.table).is_some_and(|heard| Arc::strong_count(heard) == 1) {
             tables.remove(&self.table);
@@ -126,24 +127,24 @@ impl Drop for Waiting<'_> {
     }
 }
 
-/// What a reader knows of one group.
+/// A change feed reader's position and polling state for one Raft group.
 struct Group {
     partition: Partition,
     place: From,
-    /// How often the partition had changed here when the group was asked last; none if it has to be
-    /// asked at the next look.
+    /// The partition's local change count at the last poll, or `None` to force a poll in the next
+    /// round.
     heard: Option<u64>,
-    /// When that was.
+    /// Monotonic time at which the Raft group was last polled.
     asked_ms: u64,
-    /// Whether this node has a copy, and so hears of changes.
+    /// Whether this node has a replica of the group, and so is notified of its changes.
     is_here: bool,
-    /// If the group has more for the reader: none of it is older than this, in microseconds since the
-    /// Unix epoch.
+    /// If the group has unread changes, a lower bound on their time, in microseconds since the Unix
+    /// epoch.
     unread_us: Option<u64>,
 }
 
 impl Group {
-    /// When the group has to be asked again, if nothing is heard of it.
+    /// Returns the time of the group's next poll, unless a notification arrives first.
     fn due_ms(&self) -> u64 {
         let is_sure = self.is_here && self.heard.is_some();
         self.asked_ms + if is_sure { LOOK_MS } else { LOOK_ELSEWHERE_MS }
@@ -151,7 +152,7 @@ impl Group {
 }
 
 impl Node {
-    /// Lists the items of a strict table that changed.
+    /// Reads one page of a strict table's change feed.
     pub(super) async fn strict_changes(
         &self,
         table: &Table,
@@ -162,8 +163,8 @@ impl Node {
         Ok(Changes { items, cursor, more })
     }
 
-    /// Asks the groups, with the question that `asking` makes, until they have something or the time is
-    /// over. Returns it, where the reader goes on, and whether there is more already.
+    /// Polls the Raft groups until there are changes or the wait time ends. Returns the changes,
+    /// the next cursor, and whether more are available.
     pub(super) async fn follow_groups(
         &self,
         table: &Table,
@@ -197,7 +198,7 @@ impl Node {
             }
             let next_ms = groups.iter().map(Group::due_ms).min().unwrap_or_default();
             let patience_ms = next_ms.saturating_sub(now_ms()).min(left_ms);
-            // Either way it is time to look.
+            // Poll again after either a notification or the timeout.
             let patience = Duration::from_millis(patience_ms);
             if tokio::time::timeout(patience, changed).await.is_ok() {
                 tokio::time::sleep(REST).await;
@@ -205,7 +206,7 @@ impl Node {
         }
     }
 
-    /// All groups, none of which has been asked yet.
+    /// Creates the polling state of every Raft group, starting at the given positions.
     fn groups_at(&self, places: Vec<From>) -> Vec<Group> {
         let machine = self.machine.lock();
         let group = |(partition, place)| Group {
@@ -219,7 +220,8 @@ impl Node {
         (0..).zip(places).map(group).collect()
     }
 
-    /// Asks these groups what changed after the reader's places, and moves those on.
+    /// Polls the given Raft groups once and advances their positions. Returns the changes and
+    /// whether more are available.
     async fn follow(
         &self,
         (table, asking): (&Table, Asking<'_>),
@@ -232,7 +234,7 @@ impl Node {
             (group.heard, group.asked_ms) = (Some(heard.of(group.partition)), asked_ms);
             StrictItem {
                 partition: group.partition,
-                // Any key of the table does.
+                // Placeholder key: only its table id is used.
                 key: ItemKey::new(table.id, &[0], None),
                 ask: asking(Following {
                     begin: group.place,
@@ -253,7 +255,7 @@ impl Node {
                 other => unreachable!("a reader of changes is not answered by {other:?}"),
             }
         }
-        // Another group is the first each time, so that a busy one does not keep the others out.
+        // Rotate the starting group, so that a busy group cannot starve the others.
         let first = self.ports.clock.now().monotonic_ms as usize % parts.len().max(1);
         let (mut items, mut more) = (Vec::new(), false);
         let mut parts: Vec<_> = parts.into_iter().enumerate().collect();
@@ -276,7 +278,8 @@ impl Node {
         Ok((items, more))
     }
 
-    /// The places as a cursor. Versions of groups lie close together, so their differences are short.
+    /// Encodes the groups' positions as a cursor. Their versions are close together, so they are
+    /// stored as deltas from the minimum.
     fn cursor(&self, groups: &[Group]) -> Cursor {
         let reached = groups.iter().map(|group| match group.place {
             From::After(Version(version)) => version,
@@ -284,7 +287,7 @@ impl Node {
         });
         let least = reached.clone().min().unwrap_or_default();
         let partitions = groups.iter().map(|group| group.partition);
-        // A group may have changes since it was asked last.
+        // A group may have unseen changes as old as one poll interval.
         let asked_us = self.shared_us().saturating_sub(LOOK_MS * 1_000);
         let unread = groups.iter().filter_map(|group| group.unread_us);
         Cursor {
@@ -301,7 +304,8 @@ impl Node {
         }
     }
 
-    /// Has the groups begin to note the changes of a strict table, and waits for that.
+    /// Makes all Raft groups start recording a strict table's changes, and waits up to `timeout_ms`
+    /// for them.
     pub(super) async fn begin_notes_of(&self, name: &str, timeout_ms: u64) {
         let Some(table) = self.tables().get(name).cloned() else {
             return;
@@ -315,7 +319,8 @@ impl Node {
     }
 }
 
-/// The places that a cursor has.
+/// Decodes a cursor into one position per Raft group. Fails if it does not match the partition
+/// count.
 fn places(cursor: &Cursor, count: u32) -> Result<Vec<From>, Refusal> {
     let [only] = &cursor.followed[..] else {
         return Err(Refusal::ChangesGone);
@@ -325,14 +330,14 @@ fn places(cursor: &Cursor, count: u32) -> Result<Vec<From>, Refusal> {
         return Err(Refusal::ChangesGone);
     }
     let place = |after: &u64| match log.saturating_add(*after) {
-        // A group that was left out of the first answer begins where the reader did.
+        // Version 0 means that the group was left out of the first page, so read it from the start.
         0 => From::Start,
         version => From::After(Version(version)),
     };
     Ok(after.iter().map(place).collect())
 }
 
-/// A changed item as readers get it.
+/// Converts a strict-table change to the item format returned to clients.
 pub(super) fn shown(changed: Changed) -> PageItem {
     let Changed { key, at, at_us, left } = changed;
     let expired = left == Left::Ended;
@@ -348,7 +353,7 @@ pub(super) fn shown(changed: Changed) -> PageItem {
             key,
             written_at_us: at_us,
             state: StateHash::OF_NOTHING,
-            // This is the version of the deletion.
+            // The context carries the version at which the item was deleted.
             response: Response::Absent { context: Some(forms::context(Some(at))) },
             expired,
         },

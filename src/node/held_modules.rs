@@ -1,4 +1,4 @@
-//! Finds modules that this node has on its disk already, so that they need not be fetched.
+//! Loads modules that are already on this node's disk, to avoid fetching them from peers.
 
 use std::collections::BTreeSet;
 
@@ -6,8 +6,8 @@ use super::Node;
 use crate::protocol::catalog::{Catalog, Digest};
 
 impl Node {
-    /// Looks for the modules that the catalog newly names: a module may be here already, from an
-    /// upload that met no majority, or from before a restart. It need not be fetched then.
+    /// Loads any catalog modules that are stored locally but not loaded, such as after a restart or
+    /// an upload that missed its quorum.
     pub(super) fn look_for_modules(&self, catalog: &Catalog) {
         let held: BTreeSet<Digest> = self.ports.modules.held().into_iter().collect();
         let lacking: Vec<Digest> =
@@ -18,7 +18,7 @@ impl Node {
         let node = self.arc();
         self.runtime.spawn_blocking(move || {
             for digest in lacking {
-                // A module that is damaged or missing here comes from a peer.
+                // A missing or corrupt module is fetched from a peer instead.
                 let Ok(Some(bytes)) = node.ports.modules.bytes(digest) else {
                     continue;
                 };

@@ -1,5 +1,5 @@
-//! Readers of the history of a strict table. They ask the groups as [readers of
-//! changes](super::following) do.
+//! Reads the history of a strict table: every write with its old and new item. Polls the Raft
+//! groups in the same way as the change feed.
 
 mod records;
 
@@ -13,19 +13,20 @@ use crate::protocol::strict::derived::Shelf;
 use crate::protocol::strict::derived::history::Record;
 use crate::protocol::strict::request::{Ask, Changed, Left, Name};
 
-/// One change of an item.
+/// One write in a table's history, with the item before and after it.
 #[derive(Debug)]
 pub struct Recorded {
-    /// What it left.
+    /// The item after the write.
     pub new: PageItem,
-    /// The item before it, if there was one.
+    /// The item before the write, or `None` if it did not exist.
     pub old: Option<PageItem>,
-    /// The transaction that it was a part of.
+    /// The id of the transaction that made the write, if any.
     pub transaction: Option<Name>,
 }
 
 impl Node {
-    /// Reads the history on this shelf, and says where the reader goes on.
+    /// Reads a page of the history stored under the key prefix, and returns it with the next
+    /// cursor.
     pub async fn history(
         &self,
         table: &Table,
@@ -39,7 +40,7 @@ impl Node {
     }
 }
 
-/// The bytes of a record.
+/// Returns the encoded history record in a row, or `None` if the row was deleted or has expired.
 fn row(changed: &Changed) -> Option<&[u8]> {
     match &changed.left {
         Left::Item(item) => Some(&item.value),
@@ -47,7 +48,7 @@ fn row(changed: &Changed) -> Option<&[u8]> {
     }
 }
 
-/// What the row of a record says; none if this release cannot read it.
+/// Decodes a history record. Returns `None` if it is missing or this release cannot read it.
 fn recorded(row: Changed) -> Option<Recorded> {
     let record = Record::read(self::row(&row)?)?;
     let show = |left| {

@@ -1,8 +1,7 @@
-//! Finds out whether a table holds any items.
+//! Checks whether a table is empty, before a change that is safe only for an empty table.
 //!
-//! The node asks this before a change that is harmless for an empty table only. Promises: the
-//! answer is "no" only when one replica of each partition was read and held no item; when that
-//! cannot be found out within [`PATIENCE`], the answer is that there may be some.
+//! Guarantees: a table counts as empty only if one replica of every partition was read and had no
+//! items. After an error or [`SCAN_TIMEOUT`], it is assumed to have items.
 
 use std::time::Duration;
 
@@ -11,12 +10,12 @@ use crate::protocol::effect::{Page, PageAsk, Place};
 use crate::protocol::id::{Partition, TableId};
 use crate::protocol::scan::KeyRange;
 
-/// How long an operator waits for the answer. A table with items shows one at once, and an empty
-/// one has nothing to be read.
+/// Timeout of the emptiness check. The scan is normally fast: it stops at the first item, and an
+/// empty table has nothing to read.
 const PATIENCE: Duration = Duration::from_secs(5);
 
 impl Node {
-    /// Whether a table may hold items. Deleted ones do not count.
+    /// Returns false only if the table is known to be empty. Tombstones do not count as items.
     pub async fn may_hold_items(&self, table: TableId) -> bool {
         let looked = tokio::time::timeout(PATIENCE, self.is_empty(table)).await;
         !matches!(looked, Ok(true))
@@ -34,8 +33,8 @@ impl Node {
         }
     }
 
-    /// What one replica stores of a table from a place on, with unfolded siblings: of one
-    /// partition, or of all.
+    /// Builds a single-replica scan that returns unmerged siblings, from `cursor` through
+    /// `last_partition` or the end of the table.
     pub(super) fn raw_page(
         &self,
         table: TableId,

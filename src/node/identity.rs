@@ -1,5 +1,5 @@
-//! The node's identity, for admission, which decides whether a node may take part; and the tables
-//! that a node brings along when it changes clusters.
+//! Node identity for cluster admission checks, and catalog import when a node moves to another
+//! cluster.
 
 use super::Node;
 use crate::protocol::catalog::Catalog;
@@ -7,17 +7,19 @@ use crate::protocol::membership::admission::{Past, Testimony};
 use crate::protocol::membership::{Fault, Status};
 
 impl Node {
-    /// What this node says about a name to a node that starts under it.
+    /// Returns this node's knowledge of the member `name`, for a peer that is starting under that
+    /// name.
     pub fn testify(&self, name: &str) -> Testimony {
         self.machine.lock().testify(name)
     }
 
-    /// Keeps the node out of the cluster, for this reason.
+    /// Prevents this node from participating in the cluster because of `fault`.
     pub fn keep_out(&self, fault: Fault) {
         self.machine.lock().keep_out(fault);
     }
 
-    /// What the node is at present, with what its directory remembered at its start.
+    /// Returns the node's current identity, with the incarnation and lease that were stored at
+    /// startup.
     pub fn past(&self, at_start: Option<&Past>) -> Past {
         let machine = self.machine.lock();
         let membership = machine.membership();
@@ -37,13 +39,14 @@ impl Node {
         }
     }
 
-    /// Whether the node has learnt that its strict tables are an older copy, and has to start again.
+    /// Returns whether the node has detected that its strict-table data is stale (restored from a
+    /// backup), and must restart.
     pub fn is_strict_outdated(&self) -> bool {
         self.machine.lock().is_strict_outdated()
     }
 
-    /// Adds the tables and reconcilers of another catalog whose names this cluster has never known.
-    /// What was deleted here stays deleted.
+    /// Imports the tables and reconcilers whose names this cluster has never used. Deleted ones are
+    /// not recreated.
     pub fn bring_along(&self, catalog: &Catalog) {
         let effects = {
             let mut machine = self.machine.lock();

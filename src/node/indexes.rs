@@ -1,8 +1,8 @@
-//! Pages of indexes. `indexes/building.rs` makes an index that was added, and `indexes/comparing.rs`
-//! holds indexes against their items.
+//! Secondary index queries on strict tables. The submodules backfill new indexes and verify
+//! existing ones.
 //!
-//! Promises: an item that comes with its value has the fields that were asked for; an index answers only
-//! once it has entries for all items.
+//! Guarantees: an item returned with its value matches the queried fields. An index can be queried
+//! only once its backfill is complete.
 
 mod building;
 mod comparing;
@@ -27,18 +27,19 @@ use crate::protocol::strict::request::{
     Ask, Item, Listed, Listing, Part, Response as Told, size_bytes,
 };
 
-/// How many bytes of items may be read at a time, if each is as large as its table allows.
+/// Memory limit for one batch of item reads, assuming that every item has the table's maximum size.
 const MAX_READ_BYTES: u64 = 128 << 20;
-/// How many lists are asked for at a time. Each takes the room of a page from what clients may ask at once.
+/// Maximum number of concurrent internal scans. Each uses a page's worth of the capacity shared
+/// with client requests.
 const LISTS: usize = 8;
-/// How long a question may take for which no client waits, in milliseconds.
+/// Timeout of background requests for index maintenance.
 const UPKEEP_MS: u64 = 10_000;
 
-/// The indexes of which this node knows that they are complete.
+/// Cache of the secondary indexes whose backfill is known to be complete.
 #[derive(Default)]
 pub(crate) struct Complete(Mutex<BTreeSet<Shelf>>);
 
-/// How many items of a table are read at a time.
+/// Returns the number of items to read per batch, based on the table's maximum value size.
 fn at_once(table: &Table) -> usize {
     (MAX_READ_BYTES / table.definition.max_value_bytes.max(1)).clamp(1, 512) as usize
 }
@@ -47,9 +48,9 @@ fn question(partition: Partition, key: ItemKey, ask: Ask) -> StrictItem {
     StrictItem { partition, key, ask, attempt: None, timeout_ms: UPKEEP_MS }
 }
 
-/// A question to a group that is about a table, and no single item.
+/// Builds a request to a Raft group that concerns an entire table rather than one item.
 pub(crate) fn about(table: TableId, partition: Partition, ask: Ask) -> StrictItem {
-    // Any key of the table does.
+    // Placeholder key: only its table id is used.
     question(partition, ItemKey::new(table, &[0], None), ask)
 }
 
@@ -57,7 +58,7 @@ fn chore(chore: Chore) -> Ask {
     Ask::Chore(Box::new(chore))
 }
 
-/// A list for which no client waits.
+/// Builds a low-priority range scan for background work.
 pub(crate) fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
     Ask::List(Listing {
         range,
@@ -70,7 +71,8 @@ pub(crate) fn upkeep(range: KeyRange, limit: usize, part: Part) -> Ask {
 }
 
 impl Node {
-    /// Asks all of this, and returns what `read` finds in each answer, or the first refusal.
+    /// Sends the requests concurrently and applies `extract` to each response. Fails with the first
+    /// rejection.
     pub(crate) async fn ask_all<T>(
         &self,
         questions: impl Iterator<Item = StrictItem>,
@@ -106,7 +108,8 @@ impl Node {
         self.ask_all(questions.into_iter(), read).await
     }
 
-    /// Has these groups adopt what the table derives, and returns the indexes that each has built.
+    /// Makes the Raft groups apply the table's current index and history definitions, optionally
+    /// marking the index `built` as complete. Returns each group's complete indexes.
     async fn adopt(
         &self,
         table: &Table,
@@ -125,13 +128,14 @@ impl Node {
         (0..self.partition_count()).map(Partition).collect()
     }
 
-    /// The question for the item of this key.
+    /// Builds a request for an item, addressed to the partition that stores its key.
     fn about_item(&self, table: &Table, key: &ItemKey, ask: Ask) -> StrictItem {
         let (_, partition_key, _) = key.parts();
         question(self.partition(&table.name, &partition_key), key.clone(), ask)
     }
 
-    /// In how many partitions an index has entries for all items; none if it has in all of them.
+    /// Returns the number of partitions in which the index is backfilled, or `None` if it is
+    /// complete in all of them.
     pub async fn index_progress(
         &self,
         table: &Table,
@@ -148,14 +152,15 @@ impl Node {
         }
         let mut complete = lock(&self.complete.0);
         if complete.len() >= MAX_TABLES * MAX_INDEXES {
-            // Some of them were dropped.
+            // A full cache must contain dropped indexes, so clear it to bound its size.
             complete.clear();
         }
         complete.insert(index.shelf);
         Ok(None)
     }
 
-    /// Makes a page of the items whose entries lie in the range that is asked for, in one partition.
+    /// Scans a range of a secondary index in one partition, and returns a page of the matching
+    /// items.
     pub async fn index_page(
         &self,
         table: &Table,
@@ -189,7 +194,8 @@ impl Node {
                     true => got.next().flatten(),
                     false => entry.item.clone(),
                 };
-                // The item may have changed since its entry was read, or the entry may be on its way out.
+                // Recheck the index key: the item may have changed since the entry was read, or the
+                // entry's deletion may be in flight.
                 let is_its = |item: &Item| {
                     index.key(&entry.key, item).is_ok_and(|it| it.as_ref() == Some(row))
                 };
@@ -216,7 +222,7 @@ impl Node {
     }
 }
 
-/// An item of which nothing but the key is known.
+/// Returns a page item that carries only a key.
 fn key_alone(key: ItemKey) -> PageItem {
     PageItem {
         key,

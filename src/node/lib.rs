@@ -1,17 +1,21 @@
-//! A node: the machine, and the ports that carry out its effects.
+//! The runtime of a kinfold node: drives the protocol state machine and performs its I/O.
 //!
-//! All decisions are made in [`crate::protocol::machine`]. This file only hands inputs to it, and
-//! its effects to the store, the guests and the transport. Promises: one thread at a time steps the
-//! machine, and never while it carries out an effect; every effect is carried out exactly once; a
-//! request goes on when its client goes away.
+//! All protocol decisions are made by the I/O-free state machine in [`crate::protocol::machine`].
+//! [`Node`] feeds it inputs (client requests, peer messages, timer ticks, I/O completions) and
+//! executes the resulting effects on the store, the module runner and the transport. The HTTP and
+//! DynamoDB APIs call the async methods of [`Node`], which register a response channel and submit
+//! an input.
 //!
-//! `strict.rs`, `strict_pages.rs`, `following.rs`, `history.rs` and `indexes.rs` do the same for strict
-//! tables, `identity.rs` tells other nodes who this one is, `tasks.rs` takes in inputs and ticks, `requests.rs` carries
-//! out clients' requests, `admin.rs` changes tables and modules, `config_tables.rs` does so for a
-//! config file, `names.rs` says whose a table's name is, `changes.rs` logs what changed, `views.rs`
-//! shows what the node knows, `dry_run.rs` tries a module on stored items, `holdings.rs` finds any.
+//! Guarantees: only one thread steps the state machine at a time, and effects are executed outside
+//! its lock. Every effect is executed exactly once. A request continues even if its client
+//! disconnects.
+//!
+//! Operations that span many requests are implemented here as async code:
+//! - Strict tables: scans, change feeds, history, secondary indexes and item watches.
+//! - Administration: catalog and membership changes, tables from the config file, table name
+//!   reservation ([`table_names`]) and module [`dry_run`]s.
+//! - Observability: [`metrics`], cluster status views and the log of [`cluster_events`].
 
-// The crates that this one builds on.
 use kinfold_base::{clock, logging};
 use kinfold_protocol::catalog::{table_changes, table_spec};
 use kinfold_protocol::{self as protocol, format};
@@ -83,12 +87,12 @@ use crate::reconcile::trial::Trial;
 use crate::store::Store;
 use crate::transport::Transport;
 
-/// For how many effects, or inputs, a thread's lists keep room. Room beyond that, which a rush
-/// needed, is given back.
+/// Maximum capacity at which a thread's effect and input buffers are reused. Larger buffers left by
+/// a burst are freed.
 const KEEP_ROOM: usize = 256;
 
-/// The lists in which a thread collects its work; empty between calls. They are kept, since room
-/// for a few effects is kilobytes, which every input would have to allocate.
+/// Per-thread buffers for stepping the state machine, empty between calls. Reusing them avoids
+/// allocating several kilobytes per input.
 #[derive(Default)]
 struct Hands {
     effects: Vec<Effect>,
@@ -99,7 +103,7 @@ thread_local! {
     static HANDS: Cell<Hands> = Cell::default();
 }
 
-/// Why a module was refused.
+/// The reason that a WebAssembly module was rejected or could not be stored.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum ModuleError {
     #[error("{0}")]
@@ -110,29 +114,30 @@ pub enum ModuleError {
     Storage(String),
 }
 
-/// The port through which a node keeps and judges modules. All calls may block.
+/// Stores, validates and loads a node's WebAssembly modules. All methods may block.
 pub trait Modules: Send + Sync + 'static {
-    /// The digests of the modules that can fold here.
+    /// Returns the digests of the modules that are ready to run on this node.
     fn held(&self) -> Vec<Digest>;
-    /// The bytes of a module, as they were uploaded.
+    /// Returns a module's bytes as uploaded, or `None` if it is not stored on this node.
     fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, ModuleError>;
-    /// Stores bytes that have this digest, and makes them ready to fold.
+    /// Stores a module under its digest and prepares it for execution.
     fn keep(&self, digest: Digest, bytes: &Bytes) -> Result<(), ModuleError>;
-    /// Frees memory: the module need not be ready to fold any more. Its bytes stay.
+    /// Unloads a compiled module to free memory. Its bytes remain stored.
     fn unload(&self, digest: Digest);
-    /// Whether this module, which is held, counts an operation once when it is sent again.
+    /// Returns whether a loaded module deduplicates retried operations.
     fn counts_once(&self, digest: Digest) -> bool;
-    /// Describes a module that passed the law check or was exempt from it.
+    /// Validates a module and returns its metadata. Rejects a module that fails the merge law
+    /// check, unless `accept_unlawful` is set.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError>;
-    /// A sandbox to try modules in, apart from those that serve requests.
+    /// Creates a sandbox for dry runs, isolated from those that serve requests.
     fn new_trial(&self) -> Result<Trial, ModuleError>;
-    /// How a module has fared.
+    /// Returns a module's execution statistics.
     fn health(&self, digest: Digest) -> ModuleFigures;
-    /// How every module has fared.
+    /// Returns the execution statistics of all modules.
     fn all_health(&self) -> BTreeMap<Digest, ModuleFigures>;
 }
 
-/// The ports of a node.
+/// The I/O services injected into a node.
 pub struct Ports {
     pub clock: Arc<dyn Clock>,
     pub store: Arc<dyn Store>,
@@ -141,86 +146,85 @@ pub struct Ports {
     pub metrics: Arc<Metrics>,
 }
 
-/// Callers who wait for an answer of this kind.
+/// Response channels of in-flight requests, by request id.
 type Waiting<T> = Mutex<HashMap<RequestId, oneshot::Sender<T>>>;
 
-/// One running node.
+/// A running node: the protocol state machine, its I/O services and its in-flight requests.
 pub struct Node {
-    /// The node itself: the store and the guests call back on their own threads.
+    /// Weak self-reference, for callbacks that run on store and module threads.
     this: Weak<Node>,
     name: Arc<str>,
     machine: MachineLock,
     ports: Ports,
-    /// When it was made, in microseconds since 1970.
+    /// The node's start time, in microseconds since the Unix epoch.
     started_us: u64,
-    /// What clients use of what is limited.
+    /// Token buckets for the cluster-wide rate limits.
     shares: Mutex<Shares>,
-    /// Set once, right after the node is made: the transport delivers to it.
+    /// Set by [`Node::start`], because the transport can be created only after the node that it
+    /// delivers to.
     transport: OnceLock<Arc<dyn Transport>>,
     inbox: Arc<Inbox>,
-    /// Requests whose clients wait.
+    /// Response channels of in-flight item requests on eventual tables.
     waiting: Mutex<Pending<RequestId, oneshot::Sender<Response>>>,
-    /// Operators who wait for their change to be accepted.
+    /// Response channels of catalog changes that are waiting for a quorum.
     publishing: Waiting<Result<Applied, PublishRefused>>,
-    /// Requests for pages, changes and sums whose callers wait.
+    /// Response channels of in-flight scan requests.
     pages: Waiting<Result<Page, Refusal>>,
     changes: Waiting<Result<Changes, Refusal>>,
     sums: Waiting<Result<Sums, Refusal>>,
-    /// Requests for items of strict tables whose clients wait.
+    /// Response channels of in-flight requests on strict tables.
     strict: Mutex<Pending<RequestId, oneshot::Sender<StrictResponse>>>,
     watchers: watching::Watchers,
     followers: following::Followers,
     complete: indexes::Complete,
-    /// Held by the dry run that is under way: there is one at a time.
+    /// Limits the node to one dry run at a time.
     dry_runs: Arc<tokio::sync::Semaphore>,
-    /// Held while a change is tried before it is made.
+    /// Serializes the checks that test a catalog change on sampled items before applying it.
     trying: tokio::sync::Mutex<()>,
     next_request: AtomicU64,
-    /// The number of partitions, once it is known: every request needs it, and it stays the same
-    /// for the cluster's life.
+    /// The partition count, cached because every request needs it and it never changes within a
+    /// cluster.
     partitions: OnceLock<u32>,
     tables: RwLock<Arc<Tables>>,
     catalog: RwLock<Arc<Catalog>>,
     draining: AtomicBool,
-    /// Whether the config file names tables that the cluster does not have yet.
+    /// Whether the config file defines tables that are still being created.
     makes_tables: AtomicBool,
-    /// One of them that could not be made so far, and why.
+    /// The name of a table from the config file that could not be created yet, and the reason.
     unmade_table: Mutex<Option<(String, String)>>,
-    /// Whether clients are told to use other nodes because this one stops soon. It still serves all
-    /// that come.
+    /// Whether clients are directed to other nodes because shutdown is imminent. Requests are still
+    /// served.
     stops_soon: AtomicBool,
-    /// Whether an operator has the node send clients to other nodes.
+    /// Whether an operator has drained the node, which directs clients to other nodes.
     is_drained: AtomicBool,
-    /// Effects are also carried out on threads of the store and the sandbox, which do not belong to
-    /// the runtime.
+    /// Handle for spawning tasks from store and sandbox threads, which are outside the Tokio
+    /// runtime.
     runtime: tokio::runtime::Handle,
-    /// Whether one thread does all the runtime's work. Then clients' requests wait for the others
-    /// that came at the same time: it is a tenth cheaper to read all of them, step the machine
-    /// through all of them and look up all rows than to do all this for one after the other, since
-    /// the processor keeps code and data of a repeated step at hand. Several threads would have to
-    /// wait for the one that does so.
+    /// Whether the Tokio runtime is single-threaded. If so, client requests are queued and
+    /// processed in batches, which saves about 10% CPU through cache locality. With several
+    /// threads, batching would make the others wait.
     has_one_thread: bool,
-    /// Allows one change of tables or modules at a time: each is read, changed and stored.
+    /// Serializes read-modify-write changes to the catalog and membership.
     changing: tokio::sync::Mutex<()>,
-    /// Held from reading a table's definition until a change of a part of it is made. Taken before
-    /// `changing`.
+    /// Held from reading a table definition until its partial update is applied. Acquire before
+    /// `admin_lock`.
     editing: Arc<tokio::sync::Mutex<()>>,
-    /// The members as they were last logged.
+    /// The membership as last logged, used to log only the differences.
     told_members: Mutex<changes::Members>,
 }
 
-/// The refusal of a node that shuts down.
+/// Returns the response for a request rejected during shutdown.
 fn shuts_down() -> Response {
     Response::Refused(Refusal::NotReady("it is shutting down".to_owned()))
 }
 
-/// Locks a mutex and ignores poisoning. Only the machine can be left half-updated, and [`MachineLock`]
-/// stops the process then.
+/// Locks a mutex, ignoring poisoning. Only the state machine can be left inconsistent by a panic,
+/// and [`MachineLock`] exits the process in that case.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Answers a caller, who may have given up.
+/// Completes an in-flight request. The response is discarded if the caller has stopped waiting.
 fn tell<T>(waiting: &Waiting<T>, request: RequestId, answer: T) {
     if let Some(caller) = lock(waiting).remove(&request) {
         let _gone = caller.send(answer);
@@ -228,8 +232,7 @@ fn tell<T>(waiting: &Waiting<T>, request: RequestId, answer: T) {
 }
 
 impl Node {
-    /// Makes a node with this machine, on the present runtime. Its first effects wait for
-    /// [`Node::start`].
+    /// Creates a node on the current Tokio runtime. It stays idle until [`Node::start`] is called.
     pub fn new(name: Arc<str>, machine: Machine, ports: Ports) -> Arc<Self> {
         let tables = machine.tables().clone();
         let catalog = Arc::new(machine.catalog().clone());
@@ -273,10 +276,10 @@ impl Node {
         })
     }
 
-    /// Connects the node to its network, carries out the machine's first effects, and ticks until
-    /// the node is dropped.
+    /// Attaches the transport, executes the state machine's initial effects and spawns the
+    /// background tasks, which run until the node is dropped.
     ///
-    /// `joined` is called with the cluster once the node is in one.
+    /// `on_join` is called with the cluster id once the node belongs to a cluster.
     pub fn start(
         &self,
         transport: Arc<dyn Transport>,
@@ -292,8 +295,8 @@ impl Node {
         tasks::start(self.inbox.clone(), self.this.clone(), joined);
     }
 
-    /// Logs why clients should not use this node, when the reason changes: an operator whose node
-    /// does not come up looks at its log first.
+    /// Logs the node's readiness whenever it changes, so that operators can see why a node is not
+    /// ready.
     fn tell_readiness(&self, last: &mut Option<String>) {
         let reason = self.fitness().err();
         if reason != *last {
@@ -309,19 +312,21 @@ impl Node {
         self.this.upgrade().expect("whoever calls holds the node")
     }
 
-    /// Hands an input to the machine and carries out its effects, and also those that follow from
-    /// the store's immediate replies.
+    /// Steps the state machine with one input and executes its effects, including those triggered
+    /// by inline store reads.
     pub fn step(&self, input: Input) {
         self.step_all([input]);
     }
 
-    /// Does the same with several inputs, in order.
+    /// Steps the state machine with several inputs in order, then executes their effects.
     pub fn step_all(&self, inputs: impl IntoIterator<Item = Input>) {
-        // A call within this one, should a port make one, finds empty lists.
+        // Take the buffers out of the thread-local, so that a reentrant call gets its own empty
+        // ones.
         let mut hands = HANDS.take();
         {
             let mut machine = self.machine.lock();
-            // Read under the lock: the machine's time must not run backwards.
+            // Read the clock under the lock, so that the state machine never sees time go
+            // backwards.
             let now = self.ports.clock.now();
             machine.step_all(now, inputs, &mut hands.effects);
         }
@@ -331,7 +336,8 @@ impl Node {
         }
     }
 
-    /// Steps through the inputs that wait, and then through these; `inputs` is drained.
+    /// Steps the state machine with the inputs queued in the inbox, followed by `inputs`, which is
+    /// drained.
     pub fn step_with_waiting(&self, inputs: &mut Vec<Input>) {
         self.inbox.take_before(inputs);
         if !inputs.is_empty() {
@@ -339,7 +345,7 @@ impl Node {
         }
     }
 
-    /// Carries out effects, and those that follow from the store's immediate replies.
+    /// Executes effects, and any further effects triggered by inline store reads.
     fn perform(&self, effects: Vec<Effect>) {
         let known = Vec::new();
         self.go_on(&mut Hands { effects, known });
@@ -349,7 +355,8 @@ impl Node {
         self.carry_out(effects, known);
         while !known.is_empty() {
             let mut machine = self.machine.lock();
-            // Immediate replies count at the machine's present time.
+            // Inline replies reuse the state machine's current time instead of reading the clock
+            // again.
             let now = machine.now();
             machine.step_all(now, known.drain(..), effects);
             drop(machine);
@@ -357,14 +364,14 @@ impl Node {
         }
     }
 
-    /// Queues an input for the node's own task, which takes it in with all others that come
-    /// meanwhile. If a thread of the store stepped the machine itself, it would wait for it, and
-    /// wake another thread for every message that follows.
+    /// Queues an input for batch processing by the inbox task. Stepping directly on a store thread
+    /// would block it on the state machine lock and wake another thread for each resulting message.
     fn step_soon(&self, input: Input) {
         self.inbox.put(input);
     }
 
-    /// Carries out effects, and leaves the store's immediate replies in `known`.
+    /// Executes and drains `effects`, collecting the replies of inline store reads in
+    /// `inline_replies`.
     fn carry_out(&self, effects: &mut Vec<Effect>, known: &mut Vec<Input>) {
         for effect in effects.drain(..) {
             match effect {
@@ -379,11 +386,12 @@ impl Node {
                     self.followers.on_store(&request);
                     let stops = self.draining.load(Ordering::Relaxed);
                     let tell = move |reply: &Result<StoreReply, StoreError>| {
-                        // The store itself logs once that the disk is full, not for each write.
+                        // Do not log overload or disk-full errors per request. The store logs a
+                        // full disk once.
                         if let Err(error) = reply
                             && !matches!(error, StoreError::Overloaded | StoreError::Full)
-                            // While the node stops, its store is closed, and holds what was
-                            // acknowledged.
+                            // Errors are expected during shutdown, when the store is closed.
+                            // Acknowledged writes are unaffected.
                             && !stops
                         {
                             tracing::error!(%error, "the store could not do what was asked");
@@ -414,7 +422,7 @@ impl Node {
                 }
                 Effect::Respond { request, response } => {
                     if let Some(client) = lock(&self.waiting).remove(&request) {
-                        // A client that has gone needs no answer.
+                        // The send fails only if the client has disconnected.
                         let _gone = client.send(response);
                     }
                 }
@@ -494,29 +502,30 @@ impl Node {
         *self.catalog.write().unwrap_or_else(PoisonError::into_inner) = catalog;
     }
 
-    /// The node's configured name.
+    /// Returns the node's configured name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The present tables; cheap.
+    /// Returns the current tables without locking the state machine.
     pub fn tables(&self) -> Arc<Tables> {
         self.tables.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The present catalog; cheap.
+    /// Returns the current catalog without locking the state machine.
     pub fn catalog(&self) -> Arc<Catalog> {
         self.catalog.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The partition of an item of this table. Before a layout is known this is a placeholder, and
-    /// the request is told that the node is not ready.
+    /// Returns the partition for a partition key of `table`. Until a layout is known, returns a
+    /// placeholder; the request is then rejected as not ready.
     pub fn partition(&self, table: &str, partition_key: &[u8]) -> Partition {
         let known = self.partitions.get().copied();
         let partitions = known.or_else(|| {
             let machine = self.machine.lock();
             let partitions = machine.ring()?.layout().partitions();
-            // A node that is not ready may still find itself in another cluster.
+            // Cache the count only once the node is ready. Before that it may still join a
+            // different cluster.
             if machine.readiness().is_ok() {
                 self.partitions.get_or_init(|| partitions);
             }
@@ -527,33 +536,33 @@ impl Node {
         })
     }
 
-    /// Counts what a request used of a table.
+    /// Adds a request's reads and writes to the table's metrics.
     pub fn table_used(&self, table: TableId, name: &Arc<str>, used: Usage) {
         self.ports.metrics.table_used(table, name, used);
     }
 
-    /// Whether this node holds all that it should. It does not while peers fill it after its disk
-    /// lost something.
+    /// Returns whether the node is in a cluster and has all its data. False while it is being
+    /// rebuilt from peers.
     pub fn is_filled(&self) -> bool {
         let machine = self.machine.lock();
         machine.membership().cluster().is_some() && machine.membership().is_filled()
     }
 
-    /// Whether this node founded its cluster since it started.
+    /// Returns whether this node has bootstrapped its cluster since the process started.
     pub fn has_founded(&self) -> bool {
         self.machine.lock().membership().has_founded()
     }
 
-    /// How many requests, forwarded ones included, have no answer yet.
+    /// Returns the number of in-flight requests, including forwarded ones.
     pub fn waiting(&self) -> usize {
         let unanswered = self.machine.lock().unanswered();
         unanswered.max(lock(&self.waiting).len() + lock(&self.strict).len())
     }
 
-    /// Asks the store for something on behalf of the node itself.
+    /// Submits a store request directly, bypassing the state machine, and awaits the reply.
     async fn ask_store(&self, request: StoreRequest) -> Result<StoreReply, StoreError> {
         let (done, reply) = oneshot::channel();
-        // If the caller has gone, the store has done the work all the same.
+        // The store executes the request even if this future is dropped.
         let tell = Box::new(move |result| drop(done.send(result)));
         self.ports.store.submit(request, tell);
         reply.await.unwrap_or_else(|_| Err(StoreError::Io("the store was closed".to_owned())))

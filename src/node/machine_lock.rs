@@ -12,11 +12,11 @@ use crate::protocol::machine::Machine;
 /// The exit code after a panic inside a step: `EX_SOFTWARE` of `sysexits.h`.
 const EXIT_INTERNAL_ERROR: i32 = 70;
 
-/// Gives one thread at a time access to the machine.
+/// Gives one thread at a time access to the state machine.
 pub(crate) struct MachineLock(Mutex<Machine>);
 
-/// Access to the machine. Every step needs a mutable borrow, so the guard knows whether a panic may have
-/// interrupted one.
+/// Lock guard for the state machine. Every step needs a mutable borrow, so the guard knows whether
+/// a panic may have interrupted one.
 pub(crate) struct MachineGuard<'m> {
     machine: MutexGuard<'m, Machine>,
     is_stepping: bool,
@@ -27,7 +27,8 @@ impl MachineLock {
         MachineLock(Mutex::new(machine))
     }
 
-    /// Locks the machine. Poisoning is ignored: the process survives only panics that changed nothing.
+    /// Locks the state machine. Poisoning is ignored, because the process survives only panics that
+    /// modified nothing.
     pub fn lock(&self) -> MachineGuard<'_> {
         MachineGuard { machine: super::lock(&self.0), is_stepping: false }
     }
@@ -52,7 +53,7 @@ impl DerefMut for MachineGuard<'_> {
 impl Drop for MachineGuard<'_> {
     fn drop(&mut self) {
         if self.is_stepping && std::thread::panicking() {
-            // The lock is still held, so no other thread sees the half-updated machine.
+            // The lock is still held, so no other thread sees the inconsistent state machine.
             tracing::error!(
                 "the state machine panicked (see the previous message), so the node stops; \
                  acknowledged writes are not affected. Restart the node, and please report this bug \

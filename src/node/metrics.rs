@@ -1,14 +1,14 @@
-//! The node's metrics, as OpenMetrics text for Prometheus.
+//! The node's Prometheus metrics, in the OpenMetrics text format.
 //!
-//! Every name begins with `kinfold_`. Counters end in `_total`, times are in seconds.
-//! docs/operating.md lists all metrics and explains them.
+//! Names start with `kinfold_`, counters end in `_total`, and durations are in seconds. The manual
+//! describes every metric.
 //!
-//! Each endpoint gives the `kind` of its requests, see [`Kind`]; `code` is the problem's code, and
-//! empty when there was no problem. Promises: counting never blocks for long and never fails;
-//! labels come from bounded sets (neither paths nor keys).
+//! Requests are labelled with their endpoint's [`EndpointKind`] as `kind`, and with their error
+//! `code`, which is empty on success. Other components keep their own counters and pass them to
+//! [`Metrics::render`] as [`MetricFamily`] values.
 //!
-//! Other parts of the program count for themselves, and hand [`Metrics::text`] their figures as
-//! [`Family`] values.
+//! Guarantees: recording never fails or blocks for long. Label cardinality is bounded: paths and
+//! keys are never labels.
 
 mod access;
 mod machine;
@@ -40,15 +40,15 @@ use self::requests::Requests;
 pub use self::state::{NodeState, max_files, of_node, of_process};
 use self::tables::ByTable;
 
-/// Bounds of the latency histograms, in seconds: from a read out of memory to
-/// beyond the default timeout, each a little over double the last.
+/// Bucket bounds of the latency histograms, in seconds. They grow roughly geometrically, from a
+/// cached read to beyond the default timeout.
 const LATENCY_SECONDS: [f64; 14] = [
     0.000_1, 0.000_25, 0.000_5, 0.001, 0.002_5, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 10.0,
 ];
-/// Bounds of the histogram of siblings per read.
+/// Bucket bounds of the histogram of siblings per read.
 const SIBLINGS: [f64; 8] = [1.0, 2.0, 3.0, 5.0, 10.0, 20.0, 50.0, 100.0];
 
-/// Counts an open connection until it is dropped.
+/// Decrements the gauge of open connections when dropped.
 struct Connected(Gauge);
 
 impl Drop for Connected {
@@ -57,7 +57,7 @@ impl Drop for Connected {
     }
 }
 
-/// A node's counters.
+/// The metrics registry of a node.
 pub struct Metrics {
     registry: Registry,
     requests: Requests,
@@ -67,11 +67,11 @@ pub struct Metrics {
     insufficient: Insufficient,
     connections: Gauge,
     tables: ByTable,
-    /// Figures that other parts count, read when the text is made.
+    /// Collects another component's metrics at scrape time.
     counted: OnceLock<Counted>,
 }
 
-/// Returns the figures of another part of the program.
+/// Callback that returns another component's current metrics.
 pub type Counted = Box<dyn Fn() -> Vec<Family> + Send + Sync>;
 
 fn latency() -> Histogram {
@@ -85,7 +85,7 @@ impl Default for Metrics {
 }
 
 impl Metrics {
-    /// Counters that stand at zero.
+    /// Creates a registry with all counters at zero.
     pub fn new() -> Self {
         let mut registry = Registry::with_prefix("kinfold");
         let requests = Requests::new(&mut registry);
@@ -123,67 +123,68 @@ impl Metrics {
         }
     }
 
-    /// Counts a request that came in. [`Self::request_finished`] must follow.
+    /// Records the start of a request. Must be paired with [`Self::request_finished`].
     pub fn request_started(&self) {
         self.in_flight.inc();
     }
 
-    /// Counts a request that was answered, or whose client went away (status 499).
+    /// Records a completed request. Status 499 means that the client disconnected.
     pub fn request_finished(&self, kind: Kind, status: u16, code: &'static str, seconds: f64) {
         self.in_flight.dec();
         self.requests.count(kind, status, code);
         self.requests.observe(kind, seconds);
     }
 
-    /// Counts a request that was refused with 503 before anything was done for it.
+    /// Records a request that was rejected with 503 before any processing.
     pub fn request_refused(&self, kind: Kind, code: &'static str) {
         self.requests.count(kind, 503, code);
     }
 
-    /// Counts a request without a key that allows this action.
+    /// Records a request whose access key is missing or does not permit `action`.
     pub fn insufficient(&self, action: &'static str, reason: &'static str) {
         self.insufficient.count(action, reason);
     }
 
-    /// Counts how many siblings a client's read met.
+    /// Records the number of siblings found by a client read.
     pub fn read_siblings(&self, count: u64) {
         self.read_siblings.observe(count as f64);
     }
 
-    /// Counts a module's answer to a request of the machine.
+    /// Records the latency of a module call, including queueing.
     pub fn fold_finished(&self, seconds: f64) {
         self.fold_seconds.observe(seconds);
     }
 
-    /// Counts a connection that was opened, until the returned value is dropped.
+    /// Counts a connection as open until the returned guard is dropped.
     pub fn connected(&self) -> impl Drop + Send + 'static {
         self.connections.inc();
         let connections = self.connections.clone();
         Connected(connections)
     }
 
-    /// Counts what a request used of a table.
+    /// Adds a request's reads and writes to the table's counters.
     pub fn table_used(&self, table: TableId, name: &Arc<str>, used: Usage) {
         self.tables.count(table, name, used);
     }
 
-    /// Notes how far a reader of a table's changes is behind, in seconds.
+    /// Records the lag of a table's change feed consumer, in seconds.
     pub fn changes_behind(&self, table: TableId, seconds: u64) {
         self.tables.set_behind(table, seconds);
     }
 
-    /// What clients used of these tables. The list has to name all present tables.
+    /// Returns the per-table metrics. `tables` must list all existing tables, because the counters
+    /// of others are discarded.
     pub fn of_tables<'t>(&self, tables: impl Iterator<Item = &'t Arc<Table>>) -> [Family; 2] {
         self.tables.families(tables)
     }
 
-    /// Shows the figures of another part of the program, too. Can be set once.
+    /// Registers a collector for another component's metrics. Only the first call has an effect.
     pub fn show(&self, counted: Counted) {
-        // A second caller would set the same.
+        // A repeated call would register the same collector, so ignore it.
         let _first = self.counted.set(counted);
     }
 
-    /// All metrics as text, with these figures of other parts.
+    /// Renders all metrics, including `extra_families`, as OpenMetrics text.
     pub fn text(&self, others: &[Family]) -> String {
         let counted = self.counted.get().map(|counted| counted()).unwrap_or_default();
         let mut text = String::new();
@@ -197,22 +198,22 @@ impl Metrics {
     }
 }
 
-/// A metric that another part of the program counts, with its present value.
+/// A metric maintained outside the registry, with its current samples.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Family {
-    /// The name with the prefix, without `_total`.
+    /// The full metric name, without the `_total` suffix.
     pub name: &'static str,
     pub help: &'static str,
     pub samples: Samples,
 }
 
-/// The samples of a family, by their labels.
+/// The type and labelled values of a metric family.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Samples {
     Counter(Vec<(Labels, u64)>),
     Gauge(Vec<(Labels, f64)>),
-    /// One histogram: each bucket has its upper bound and how many values fell between the previous
-    /// bound and this one. `beyond` counts the values above all bounds.
+    /// A histogram. Each bucket has an upper bound and a non-cumulative count; `overflow_count`
+    /// counts the values above all bounds.
     Histogram {
         buckets: Vec<(f64, u64)>,
         beyond: u64,
@@ -220,7 +221,7 @@ pub enum Samples {
     },
 }
 
-/// The labels' names and values.
+/// A sample's label names and values.
 pub type Labels = Vec<(&'static str, String)>;
 
 fn escape(value: &str) -> String {
@@ -271,7 +272,7 @@ impl Family {
     }
 }
 
-/// A gauge without labels.
+/// Builds a gauge without labels.
 pub fn gauge(name: &'static str, help: &'static str, value: u64) -> Family {
     Family { name, help, samples: Samples::Gauge(vec![(Vec::new(), value as f64)]) }
 }
@@ -289,7 +290,7 @@ fn commits(figures: &Figures) -> Family {
     }
 }
 
-/// A store's figures as families.
+/// Converts the store's statistics to metric families.
 pub fn of_store(figures: &Figures) -> Vec<Family> {
     let depth = |queue: &str, depth: u64| (vec![("queue", queue.to_owned())], depth as f64);
     let buckets = figures
@@ -342,7 +343,7 @@ pub fn of_store(figures: &Figures) -> Vec<Family> {
     ]
 }
 
-/// How every module has fared, as families.
+/// Converts the per-module execution statistics to metric families.
 pub fn of_modules(health: &BTreeMap<Digest, ModuleFigures>) -> Vec<Family> {
     let by = |pick: fn(&ModuleFigures) -> u64| {
         let label = |digest: &Digest| vec![("digest", digest.to_string())];
@@ -367,8 +368,8 @@ pub fn of_modules(health: &BTreeMap<Digest, ModuleFigures>) -> Vec<Family> {
     ]
 }
 
-/// The figures of all reconcilers, by name: those of all their digests together, except for the
-/// quarantine, which is that of the current digest.
+/// Returns metrics by reconciler name. Counters are summed over all module versions; gauges
+/// describe the current version.
 pub fn of_reconcilers(
     catalog: &Catalog,
     health: &BTreeMap<Digest, ModuleFigures>,
@@ -514,7 +515,7 @@ mod tests {
         ] {
             assert!(text.lines().any(|shown| shown == line), "{line}\n{text}");
         }
-        // Series without any count are not shown.
+        // Series that were never incremented are omitted.
         assert_eq!(text.matches("kinfold_requests_total{").count(), 5, "{text}");
         assert_eq!(text.matches("kinfold_request_seconds_count{").count(), 3);
         assert!(text.ends_with("# EOF\n"));

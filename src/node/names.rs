@@ -1,15 +1,18 @@
-//! Whose a table's name is.
+//! Reserves table names through Raft, so that table creation is linearizable.
 //!
-//! Once there are groups for strict tables, each name has an item in a table of theirs that nobody
-//! sees. It says which life of the name was decided, with the table's definition. Whoever makes a table
-//! writes that first, on the condition that nobody else has; the catalog only spreads it.
+//! Once the Raft groups exist, each name has a record in a hidden strict table, holding the name's
+//! incarnation and the table's definition. Creating a table first writes this record with
+//! compare-and-set; the catalog then distributes the result.
 //!
-//! Promises: a strict table is made only after a majority of the nodes that keep this item has given
-//! it the name, so two halves of a split cluster cannot both make it; what was decided by a node that
-//! is gone since counts, and the next one that asks spreads it. A deletion of a strict table is answered
-//! when all groups refuse requests for it, and its name is free again then. An eventual table follows
-//! the item if a majority answers soon. Otherwise it is made all the same, as in a cluster without
-//! strict tables.
+//! Guarantees:
+//! - A strict table is created only after a majority has granted its name, so both sides of a
+//!   network partition cannot create it.
+//! - A reservation survives a crash of its node. The next node that requests the name publishes the
+//!   table.
+//! - Dropping a strict table is acknowledged once all Raft groups reject requests for it, and
+//!   releases the name.
+//! - An eventual table uses the reservation if a majority responds promptly, and is otherwise
+//!   created without one.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -29,33 +32,36 @@ use crate::protocol::strict::request::{
     Ask, Condition, Ends, Item, Listed, Listing, Part, Refusal, Response, Verdict, Version,
 };
 
-/// The partition key of all names: one group decides about them, and a list of them is one question.
+/// Partition key shared by all name records, so that one Raft group owns them and one scan lists
+/// them.
 const NAMES: &[u8] = b"names";
-/// How long whoever makes an eventual table waits for that group, in milliseconds: as long as it needs
-/// for another leader.
+/// Maximum wait for the name reservation of an eventual table: long enough for one leader election.
 const PATIENCE_MS: u64 = 2_000;
-/// How often a name is tried that others change at the same moment.
+/// Maximum number of compare-and-set attempts on a contended table name.
 const TRIES: usize = 8;
-/// How long the names' group has to answer this node itself, in milliseconds.
+/// Timeout of background requests to the Raft group that stores the table names.
 const TIMEOUT_MS: u64 = 5_000;
-/// The pause before groups are asked again that gave no answer.
+/// Delay before a table drop is retried in the Raft groups that did not acknowledge it.
 const PAUSE: Duration = Duration::from_millis(50);
-/// How often a node looks whether the catalog has changed.
+/// Interval at which the background task checks the catalog for changes.
 const LOOK: Duration = Duration::from_secs(5);
-/// After how many looks it compares the names in any case: a node may have decided one and died.
+/// Number of polls after which names are synced even without a catalog change, in case a node
+/// crashed after reserving one.
 const LOOKS: u32 = 120;
-/// Whoever decided a name spreads the table itself within this time, in microseconds.
+/// Time allowed for the node that reserved a name to publish its table, before the background task
+/// does so.
 const SPREADS_US: u64 = 60_000_000;
-/// How many names are listed at a time, and about how many bytes of definitions.
+/// Maximum number of name records read per scan page.
 const LISTED: u32 = 1_000;
 const LISTED_BYTES: u32 = 1 << 20;
 
-/// The table that has them. No table that people make has an empty name.
+/// Returns the id of the hidden table of name records. Its empty name cannot collide with a user
+/// table.
 fn table() -> TableId {
     TableId::of("", 1)
 }
 
-/// Why a table's name could not be taken.
+/// An error in reserving or releasing a table name.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum NameRefused {
     #[error(
@@ -82,7 +88,7 @@ pub enum NameRefused {
 }
 
 impl NameRefused {
-    /// Whether the change may be made all the same.
+    /// Returns whether the operation may have taken effect despite this error.
     pub fn may_be_taken(&self) -> bool {
         matches!(self, NameRefused::Unmet { may_be_taken: true } | NameRefused::Unheard(_))
     }
@@ -101,12 +107,12 @@ impl From<Refusal> for AdminError {
     }
 }
 
-/// What was decided about a name.
+/// The Raft-replicated record of one table name.
 #[derive(Clone, PartialEq, Debug)]
 struct Decided {
-    /// The number of the name's last life.
+    /// The name's latest incarnation number, which increases when a table is recreated.
     life: u64,
-    /// None: the name is free.
+    /// The definition of the table that holds the name, or `None` if the name is free.
     definition: Option<TableDefinition>,
 }
 
@@ -136,23 +142,24 @@ impl Decided {
     }
 }
 
-/// What came of asking for a name.
+/// The result of trying to reserve a table name.
 pub(super) enum Named {
-    /// It belongs to the table that is about to be made.
+    /// The name was reserved for the table being created.
     Ours(Box<Claim>),
-    /// It has a table, which this node knows now.
+    /// A table with this name already exists, and is now in this node's catalog.
     Theirs,
-    /// Nobody was asked, or nobody answered: this is an eventual table.
+    /// The Raft group does not exist or did not respond, so the eventual table is created without a
+    /// reservation.
     Unasked,
 }
 
-/// A name that was taken, and what was there before.
+/// A reserved table name, with the previous record for rollback.
 pub(super) struct Claim {
     version: Version,
     before: Option<Decided>,
 }
 
-/// Whether this refusal says that nothing was changed anywhere.
+/// Returns whether the error guarantees that the change was not applied on any node.
 fn is_undone(error: &AdminError) -> bool {
     match error {
         AdminError::Unmet { may_be_taken, .. } => !may_be_taken,
@@ -163,7 +170,7 @@ fn is_undone(error: &AdminError) -> bool {
 }
 
 impl Node {
-    /// Whether strict items can be used, also while there is no strict table.
+    /// Returns whether strict items can be used, which may be true even without any strict table.
     pub fn has_strict_groups(&self) -> bool {
         self.catalog().has_strict() || self.machine.lock().has_strict_groups()
     }
@@ -172,7 +179,8 @@ impl Node {
         self.ports.clock.now().monotonic_ms
     }
 
-    /// Changes tables or reconcilers, durably on a majority, within this time.
+    /// Applies a catalog change and waits up to `timeout_ms` until it is durable on a majority of
+    /// nodes.
     pub async fn publish(
         &self,
         change: CatalogChange,
@@ -181,10 +189,12 @@ impl Node {
         self.ready_to_change()?;
         let until_ms = self.now_ms() + timeout_ms;
         let node = self.arc();
-        // `CreateTable` never replaces a table, even if this node has heard of one just now.
+        // DynamoDB's `CreateTable` must never replace a table, even one that this node has only
+        // just learned about.
         let is_new = matches!(&change, CatalogChange::SetTable { definition, seen: None, .. }
             if definition.schema.is_some());
-        // It is taken to its end, whatever becomes of the client.
+        // Run table creation and deletion in their own task, so that they complete even if the
+        // client disconnects.
         let changed = match &change {
             CatalogChange::SetTable { name, .. }
                 if is_new || self.catalog().table(name).is_none() =>
@@ -199,7 +209,7 @@ impl Node {
         super::admin::joined(changed.await)?
     }
 
-    /// How long it is until then, but for a moment.
+    /// Returns the time left until the deadline, at least 1 ms.
     fn left_ms(&self, until_ms: u64) -> u64 {
         until_ms.saturating_sub(self.now_ms()).max(1)
     }
@@ -212,20 +222,22 @@ impl Node {
         let CatalogChange::SetTable { name, definition, .. } = &change else {
             unreachable!("only tables are made");
         };
-        // What is refused anyway needs no name.
+        // Validate the change first, to avoid reserving a name for an invalid table.
         self.machine.lock().membership().all_know(&change)?;
         self.catalog().needs(&change)?;
         let (name, definition) = (name.clone(), definition.clone());
         let claim = match self.take_name(&name, &definition, until_ms).await? {
             Named::Ours(claim) => Some(*claim),
             Named::Unasked => None,
-            // Many processes of an application make the same table when they start.
+            // Creating an identical table succeeds, because application instances often do so
+            // concurrently at startup.
             Named::Theirs if self.catalog().table(&name) == Some(&definition) => None,
             Named::Theirs => return Err(AdminError::Name(NameRefused::Taken)),
         };
         let made = self.spread(change, self.left_ms(until_ms)).await;
         match (claim, made) {
-            // Others may have spread it first.
+            // This request holds the reservation, so it created the table even if another node
+            // published it first.
             (Some(_), Ok(applied)) => Ok(Applied { created: true, changed: true, ..applied }),
             (Some(claim), Err(error)) if is_undone(&error) => {
                 self.give_back(&name, claim).await;
@@ -249,7 +261,8 @@ impl Node {
         let is_strict = definition.is_some_and(TableDefinition::is_strict);
         let derives = self.tables().get(&name).is_some_and(|table| table.births.is_some());
         let applied = self.spread(change, self.left_ms(until_ms)).await?;
-        // What fails now, the next one who makes a table of this name does, or `tend`.
+        // If a step below fails, it is completed by the next creation of this name or by
+        // `run_name_sync`.
         if is_strict {
             let table = TableId::of(&name, life);
             self.drop_items(table, until_ms).await?;
@@ -269,13 +282,13 @@ impl Node {
         Ok(applied)
     }
 
-    /// Has all groups log that a table was deleted.
+    /// Commits the table's drop in every Raft group, retrying until the deadline.
     async fn drop_items(&self, table: TableId, until_ms: u64) -> Result<(), AdminError> {
         let mut left: Vec<Partition> = (0..self.partition_count()).map(Partition).collect();
         loop {
             let ask = |partition: &Partition| StrictItem {
                 partition: *partition,
-                // Any key of the table does.
+                // Placeholder key: only its table id is used.
                 key: ItemKey::new(table, &[0], None),
                 ask: Ask::Drop,
                 attempt: None,
@@ -294,7 +307,8 @@ impl Node {
         }
     }
 
-    /// Asks for the name of a table that this node does not know.
+    /// Reserves the name of a table that is not in this node's catalog. Best effort for eventual
+    /// tables.
     pub(super) async fn take_name(
         &self,
         name: &str,
@@ -325,7 +339,8 @@ impl Node {
         until_ms: u64,
     ) -> Result<Named, AdminError> {
         for _ in 0..TRIES {
-            // A read first: where no majority answers, it leaves no doubt that nothing was changed.
+            // Read before writing, so that a missing quorum causes a definite failure instead of an
+            // ambiguous one.
             let present = self.decided(name, until_ms).await?;
             let condition = match &present {
                 None => Condition::Absent,
@@ -351,7 +366,7 @@ impl Node {
         Err(AdminError::Refused(NodeRefusal::Overloaded))
     }
 
-    /// Takes over what was decided about a name, if this node does not know it.
+    /// Updates the local catalog from a name record, if the record has a newer incarnation.
     async fn learn(&self, name: &str, decided: &Decided) -> Result<(), AdminError> {
         if self.catalog().life(name) >= decided.life {
             return Ok(());
@@ -360,7 +375,7 @@ impl Node {
         self.change(|catalog| catalog.learn_table(name, life, definition)).await
     }
 
-    /// If whoever deleted a strict table did not see to its end, this node does.
+    /// Completes the drop of a strict table that is gone from the catalog but still holds its name.
     async fn finish_life(
         &self,
         name: &str,
@@ -379,7 +394,7 @@ impl Node {
         }
     }
 
-    /// The table was not made after all.
+    /// Restores the previous name record after table creation failed.
     async fn give_back(&self, name: &str, claim: Claim) {
         let condition = Condition::Is(vec![claim.version]);
         let until_ms = self.now_ms() + TIMEOUT_MS;
@@ -392,7 +407,7 @@ impl Node {
         }
     }
 
-    /// A table was deleted, in this life of its name: another one may have the name.
+    /// Releases the name of a dropped table, unless a later incarnation already holds it.
     async fn free_name(&self, name: &str, life: u64) -> Result<(), AdminError> {
         if !self.machine.lock().has_strict_groups() {
             return Ok(());
@@ -413,7 +428,7 @@ impl Node {
         Err(AdminError::Refused(NodeRefusal::Overloaded))
     }
 
-    /// What was decided about a name, and the version of that.
+    /// Reads a table name's record and its version. Returns `None` if there is no record.
     async fn decided(
         &self,
         name: &str,
@@ -428,7 +443,8 @@ impl Node {
         }
     }
 
-    /// Decides about a name, if nobody else has; returns the version of that.
+    /// Writes a name record conditionally. Returns the new version, or `None` if the condition
+    /// failed.
     async fn decide_name(
         &self,
         name: &str,
@@ -448,7 +464,7 @@ impl Node {
         })
     }
 
-    /// Asks the group that decides about names.
+    /// Sends a request to the Raft group that stores the table names.
     async fn ask_names(&self, name: &str, ask: Ask, until_ms: u64) -> Result<Response, AdminError> {
         let sort_key = Some(name.as_bytes()).filter(|name| !name.is_empty());
         let item = StrictItem {
@@ -465,8 +481,8 @@ impl Node {
     }
 }
 
-/// Compares the names with the catalog now and then, until the node is dropped: tables may be older
-/// than groups, and a node may have ended between two steps.
+/// Periodically reconciles the name records with the catalog, until the node is dropped. They can
+/// differ if a table predates the Raft groups or a node crashed mid-operation.
 pub async fn tend(node: Weak<Node>) {
     let mut known = Vec::new();
     let mut looks = 0;
@@ -485,7 +501,7 @@ pub async fn tend(node: Weak<Node>) {
     }
 }
 
-/// A name with the number of its last life, and whether it has a table.
+/// A table name, its latest incarnation, and whether the table currently exists.
 type Life = (Arc<str>, u64, bool);
 
 impl Node {
@@ -532,7 +548,7 @@ impl Node {
         Ok(())
     }
 
-    /// All names about which something was decided.
+    /// Reads all name records, skipping unreadable ones.
     async fn all_decided(&self) -> Result<BTreeMap<String, (Item, Decided)>, AdminError> {
         let mut all = BTreeMap::new();
         let mut range = KeyRange::of_partition_key(table(), NAMES, &SortKeys::default());

@@ -1,4 +1,4 @@
-//! The modules of a node that has none: one that takes no part in its cluster, or one in a test.
+//! Stub module registry and runner, for tests and for nodes that are excluded from their cluster.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,7 @@ use crate::reconcile::trial::Trial;
 use crate::reconcile::{self, Guests};
 use crate::{ModuleError, ModuleFigures, Modules};
 
-/// Holds no modules and runs none.
+/// A module registry and runner that has no modules and rejects uploads.
 pub struct NoModules;
 
 fn nothing_here<T>() -> Result<T, ModuleError> {

@@ -1,7 +1,7 @@
-//! Goes on without nodes that are gone for good, also where they were the majority.
+//! Disaster recovery: continues without permanently lost nodes, even if they formed a majority.
 //!
-//! Promises: what is refused has changed nothing; the lost nodes are removed from the cluster only
-//! when strict tables can go on without them.
+//! Guarantees: a rejected request changes nothing. The lost nodes are removed from the cluster only
+//! after the Raft groups can operate without them.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,22 +11,24 @@ use crate::protocol::id::NodeId;
 use crate::protocol::membership::{RemoveRefused, Status};
 use crate::protocol::message::Refusal;
 
-/// How long the nodes that are left may take: many times what some commits of each disk need.
+/// Time allowed for the surviving nodes to reconfigure: many times the few disk commits needed.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// How often this node looks whether they are done.
+/// Interval between checks for the completion of a forced reconfiguration.
 const LOOK: Duration = Duration::from_millis(10);
 
-/// What became of a recovery.
+/// The result of recovering from the permanent loss of nodes.
 #[derive(Clone, Debug)]
 pub struct Recovered {
     /// The names of the lost nodes.
     pub lost: Vec<Arc<str>>,
-    /// The partitions of strict tables that were founded anew, and may lack their last writes.
+    /// The partitions whose Raft groups were forcibly reconfigured and may have lost their latest
+    /// writes.
     pub partitions: Vec<u32>,
 }
 
 impl Node {
-    /// Goes on without these nodes, which are gone for good, by their names or ids.
+    /// Removes permanently lost nodes, given by name or id, after forcibly reconfiguring the Raft
+    /// groups that need it.
     pub async fn recover(&self, lost: &[&str]) -> Result<Recovered, AdminError> {
         let _turn = self.changing.lock().await;
         self.ready_to_change()?;
@@ -42,7 +44,8 @@ impl Node {
         Ok(Recovered { lost: lost.into_iter().map(|(_, name)| name).collect(), partitions })
     }
 
-    /// The members of these names or ids, none of which may be up, while all others have to be.
+    /// Resolves names or ids to members. Fails if any of them is up, or if any other member is
+    /// down.
     fn lost_members(&self, lost: &[&str]) -> Result<Vec<(NodeId, Arc<str>)>, AdminError> {
         let machine = self.machine.lock();
         let membership = machine.membership();
@@ -74,7 +77,8 @@ impl Node {
         }
     }
 
-    /// Has strict tables go on without these nodes.
+    /// Forcibly reconfigures the Raft groups without the lost nodes, and returns the affected
+    /// partitions.
     async fn found_anew(&self, lost: Vec<NodeId>) -> Result<Vec<u32>, AdminError> {
         let recover = |lost| {
             let effects = self.machine.lock().recover_strict(self.ports.clock.now(), lost);

@@ -1,7 +1,7 @@
-//! Carries out clients' requests: for single items, for several at once, and for pages.
+//! Entry points for client requests: single items, batches, scans and change feeds.
 //!
-//! Promises: each request is answered once, also when the node ends before it is carried out; a
-//! write is then answered as perhaps stored.
+//! Guarantees: every request gets exactly one response. A write interrupted by shutdown is reported
+//! as possibly stored.
 
 use std::sync::atomic::Ordering;
 
@@ -14,12 +14,12 @@ use crate::protocol::effect::{Input, Page, PageAsk, RequestId, Sums, SumsAsk};
 use crate::protocol::message::{ItemRequest, Refusal, Response};
 use crate::protocol::pending::Pending;
 
-/// The format version since which nodes answer for lists and batches.
+/// The wire format version that introduced scans and batches.
 const MANY_SINCE: u32 = 4;
 
 impl Node {
-    /// Carries out a client's request, which begins at once. What this returns waits for the answer
-    /// alone, so that callers do not carry the request along.
+    /// Starts an item request immediately. The returned future holds only the response channel,
+    /// which keeps callers' futures small.
     pub fn item(&self, item: ItemRequest) -> impl Future<Output = Response> + use<> {
         let answer = (!self.draining.load(Ordering::Relaxed)).then(|| {
             let (asked, answer) = self.expect(item, &mut lock(&self.waiting));
@@ -34,7 +34,8 @@ impl Node {
         }
     }
 
-    /// Gives the machine a client's request.
+    /// Passes a client request to the state machine: batched on a single-threaded runtime, directly
+    /// otherwise.
     pub(super) fn begin(&self, asked: Input) {
         match self.has_one_thread {
             true => self.step_soon(asked),
@@ -42,8 +43,8 @@ impl Node {
         }
     }
 
-    /// Carries out several requests, whose messages and commits are shared. The answers come
-    /// in their order.
+    /// Executes item requests as a batch that shares network messages and commits. Returns the
+    /// responses in request order.
     pub async fn items(&self, items: Vec<ItemRequest>) -> Vec<Response> {
         if self.draining.load(Ordering::Relaxed) {
             return items.iter().map(|_| shuts_down()).collect();
@@ -61,7 +62,7 @@ impl Node {
         told
     }
 
-    /// Registers a request, and returns what waits for its answer.
+    /// Assigns a request id, and returns the state machine input and a future for the response.
     fn expect(
         &self,
         item: ItemRequest,
@@ -74,7 +75,7 @@ impl Node {
         let answer = async move {
             match response.await {
                 Ok(response) => response,
-                // The node ends, and the write may have been stored.
+                // The node is shutting down, so the write's outcome is unknown.
                 Err(_) if is_write => {
                     Response::Refused(Refusal::QuorumUnmet { needed, got: 0, may_be_stored: true })
                 }
@@ -84,8 +85,8 @@ impl Node {
         (Input::Client { request, item }, answer)
     }
 
-    /// Whether every member's release offers `what`, which came together with lists; if not, the
-    /// refusal for the client.
+    /// Fails if any member's release predates scans and batches. `feature` names the operation in
+    /// the error.
     pub fn offers(&self, what: &str) -> Result<(), Refusal> {
         let machine = self.machine.lock();
         let older = machine.membership().older_than(MANY_SINCE);
@@ -100,14 +101,14 @@ impl Node {
         )))
     }
 
-    /// The shared time of all members' clocks, in microseconds since the Unix epoch; this node's
-    /// own time before it has heard them.
+    /// Returns the cluster time derived from all members' clocks, in microseconds since the Unix
+    /// epoch. Uses local time until peers have been heard from.
     pub fn shared_us(&self) -> u64 {
         let now = self.ports.clock.now();
         self.machine.lock().shared_us(now)
     }
 
-    /// Lists the items that changed.
+    /// Reads one page of a table's change feed and records the consumer's lag.
     pub async fn changes(&self, ask: ChangesAsk) -> Result<Changes, Refusal> {
         let table = ask.table;
         let changes = match self.strict_table(table) {
@@ -126,13 +127,13 @@ impl Node {
         Ok(changes)
     }
 
-    /// The checksums of a partition's rows.
+    /// Returns the checksums of a partition's rows.
     pub async fn sums(&self, ask: SumsAsk) -> Result<Sums, Refusal> {
         let input = |request| Input::Sums { request, ask };
         self.ask(&self.sums, input).await
     }
 
-    /// Makes a page of items.
+    /// Scans one page of an eventual or strict table.
     pub async fn page(&self, ask: PageAsk) -> Result<Page, Refusal> {
         if let Some(strict) = self.strict_table(ask.table) {
             return self.strict_page(&strict, ask).await;
@@ -141,7 +142,8 @@ impl Node {
         self.ask(&self.pages, input).await
     }
 
-    /// Gives the machine a request, and waits for the answer in the map for requests of its kind.
+    /// Registers a response channel in `channels`, submits the request to the state machine and
+    /// awaits the response.
     async fn ask<T>(
         &self,
         asking: &Waiting<Result<T, Refusal>>,

@@ -1,14 +1,14 @@
-//! Says whether a node can serve, and whether clients should use it; and stops it.
+//! Readiness checks, draining and graceful shutdown.
 //!
-//! Promises: a node that sends clients away serves those that still come; a node that drains
-//! refuses new requests, and finishes those in hand.
+//! Guarantees: a node that directs clients elsewhere still serves the requests it receives. Once
+//! shutdown starts, it rejects new requests and finishes those in flight.
 
 use std::sync::atomic::Ordering;
 
 use super::Node;
 
 impl Node {
-    /// Whether the node can serve, or why not yet.
+    /// Succeeds if the node can serve requests. Otherwise returns the reason.
     pub fn readiness(&self) -> Result<(), String> {
         if self.draining.load(Ordering::Relaxed) {
             return Err("it is shutting down".to_owned());
@@ -20,12 +20,13 @@ impl Node {
         }
     }
 
-    /// Whether clients should use this node, or why not: load balancers ask this.
+    /// Succeeds if load balancers should send clients to this node. Otherwise returns the reason.
     pub fn invitation(&self) -> Result<(), String> {
         if self.stops_soon.load(Ordering::Relaxed) {
             return Err("it is shutting down".to_owned());
         }
-        // This comes first: an operator who drained a node before it left waits to hear that it may stop.
+        // Check health before the drain flag, so that a drained node that has left the cluster
+        // reports that it can be stopped.
         self.fitness()?;
         if self.is_drained.load(Ordering::Relaxed) {
             let reason = "it was drained: `kinfold cluster drain --end` has clients come again";
@@ -34,33 +35,35 @@ impl Node {
         Ok(())
     }
 
-    /// Does the same, but leaves out what operators decided.
+    /// Succeeds if the node is fit to receive clients, ignoring an operator's drain or an announced
+    /// shutdown.
     pub(super) fn fitness(&self) -> Result<(), String> {
         self.readiness()?;
         self.machine.lock().invitation()
     }
 
-    /// Sends clients to other nodes for good, and still serves all that come.
+    /// Permanently fails the load balancer check ahead of shutdown. Requests are still served.
     pub fn stop_soon(&self) {
         self.stops_soon.store(true, Ordering::Relaxed);
     }
 
-    /// Sends clients to other nodes, or takes that back.
+    /// Starts or stops directing clients to other nodes.
     pub fn send_away(&self, away: bool) {
         self.is_drained.store(away, Ordering::Relaxed);
     }
 
-    /// Whether clients should use other nodes.
+    /// Returns whether the node is drained or about to shut down, so that clients should use other
+    /// nodes.
     pub fn sends_away(&self) -> bool {
         self.stops_soon.load(Ordering::Relaxed) || self.is_drained.load(Ordering::Relaxed)
     }
 
-    /// Whether the node refuses new requests for good.
+    /// Returns whether the node is shutting down and rejects new requests.
     pub fn is_draining(&self) -> bool {
         self.draining.load(Ordering::Relaxed)
     }
 
-    /// Refuses new requests; those in hand are finished.
+    /// Starts shutdown: rejects new requests, wakes long polls and lets in-flight requests finish.
     pub fn drain(&self) {
         self.draining.store(true, Ordering::Relaxed);
         self.machine.lock().drain();

@@ -1,7 +1,7 @@
-//! Requests of clients for strict tables, and what becomes of these tables when the node stops.
+//! Client requests on strict tables, Raft group health, and leadership transfer at shutdown.
 //!
-//! Promises: each request is answered once, also when the node ends before it is carried out; a
-//! write is then answered as perhaps done.
+//! Guarantees: every request gets exactly one response. A write interrupted by shutdown is reported
+//! as possibly applied.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,33 +18,35 @@ use crate::protocol::id::NodeId;
 use crate::protocol::strict::groups::Poor;
 use crate::protocol::strict::request::{Refusal, Response};
 
-/// How long a stopping node waits until others lead its groups: many times what that takes, and
-/// little beside the time that requests in hand get.
+/// Maximum wait for Raft leadership transfers at shutdown. Far more than they need, but short
+/// compared with the grace period for in-flight requests.
 const HAND_OVER: Duration = Duration::from_secs(2);
-/// How often it looks.
+/// Interval between checks for the completion of a status query or leadership transfer.
 const LOOK: Duration = Duration::from_millis(5);
 
-/// How long a look at the whole cluster may take: the machine ends it after a second.
+/// Safety timeout for a cluster-wide status query. The state machine normally completes it within a
+/// second.
 const LOOK_AROUND: Duration = Duration::from_secs(3);
 
-/// How strict tables are in the whole cluster.
+/// Cluster-wide availability and replication status of strict tables.
 #[derive(Clone, Debug, Default)]
 pub struct StrictView {
-    /// Why they cannot be used yet; none if they can.
+    /// The reason that strict tables are not ready yet, or `None` if they are.
     pub not_ready: Option<String>,
     /// The partitions that clients can neither read nor write.
     pub unusable: Lacking,
-    /// Those that have fewer copies than they should, with the unusable ones.
+    /// The partitions with too few healthy replicas, including the unavailable ones.
     pub short: Lacking,
 }
 
-/// Partitions that lack copies, and the nodes whose copies are missed.
+/// Partitions with missing replicas, and the nodes responsible.
 #[derive(Clone, Debug, Default)]
 pub struct Lacking {
     pub partitions: Vec<u32>,
-    /// Nodes that are away.
+    /// Names of the replica nodes that are down.
     pub away: BTreeSet<Arc<str>>,
-    /// Nodes that are there, and are being filled or have lost their copies.
+    /// Names of the replica nodes that are up, but have lost their data or are still receiving a
+    /// snapshot.
     pub empty: BTreeSet<Arc<str>>,
 }
 
@@ -61,7 +63,7 @@ fn shuts_down() -> Response {
 }
 
 impl Node {
-    /// Carries out a client's request for an item of a strict table, as [`Node::item`] does.
+    /// Starts a request on a strict table immediately, and returns a future for its response.
     pub fn strict(&self, item: StrictItem) -> impl Future<Output = Response> + use<> {
         let answer = (!self.draining.load(Ordering::Relaxed)).then(|| {
             let (asked, answer) = self.expect_strict(item);
@@ -76,8 +78,8 @@ impl Node {
         }
     }
 
-    /// Carries out several requests, whose messages and commits are shared. The answers come in
-    /// their order.
+    /// Executes strict requests as a batch that shares network messages and commits. Returns the
+    /// responses in request order.
     pub async fn stricts(&self, items: Vec<StrictItem>) -> Vec<Response> {
         if self.draining.load(Ordering::Relaxed) {
             return items.iter().map(|_| shuts_down()).collect();
@@ -95,7 +97,7 @@ impl Node {
         told
     }
 
-    /// Registers a request, and returns what waits for its answer.
+    /// Assigns a request id, and returns the state machine input and a future for the response.
     fn expect_strict(&self, item: StrictItem) -> (Input, impl Future<Output = Response> + use<>) {
         let is_read = item.ask.is_read();
         let request = RequestId(self.next_request.fetch_add(1, Ordering::Relaxed));
@@ -112,14 +114,15 @@ impl Node {
         (Input::Strict { request, item }, answer)
     }
 
-    /// Answers a client, which may have gone.
+    /// Completes a strict request. The response is discarded if the client has disconnected.
     pub(super) fn tell_strict(&self, request: RequestId, response: Response) {
         if let Some(client) = lock(&self.strict).remove(&request) {
             let _gone = client.send(response);
         }
     }
 
-    /// How many copies the items of strict tables have at present, and how many they should have.
+    /// Returns the effective replication factor of strict tables, limited by the node count, and
+    /// the configured one.
     pub fn strict_copies(&self) -> (u32, u32) {
         let machine = self.machine.lock();
         let Some(layout) = machine.membership().layout() else {
@@ -129,7 +132,8 @@ impl Node {
         (layout.replicas().min(nodes), layout.replicas())
     }
 
-    /// How strict tables are in the whole cluster, which asks the other nodes; none if there are none.
+    /// Queries all nodes for the health of their Raft groups. Returns `None` if there are no strict
+    /// tables or the query times out.
     pub async fn strict_view(&self) -> Option<StrictView> {
         let (look, effects) = self.machine.lock().look_at_strict(self.ports.clock.now());
         self.perform(effects);
@@ -149,11 +153,12 @@ impl Node {
                 tokio::time::sleep(LOOK).await;
             }
         };
-        // It ends at once, unless the node is about to stop.
+        // The query completes quickly unless the node is shutting down.
         tokio::time::timeout(LOOK_AROUND, seen).await.ok()
     }
 
-    /// What a look found, with the nodes' names; none while it is under way.
+    /// Returns the result of a status query with node names resolved, or `None` while it is in
+    /// progress.
     fn strict_seen(&self, look: u64) -> Option<StrictView> {
         let machine = self.machine.lock();
         let name_of = |node: &NodeId| {
@@ -170,8 +175,8 @@ impl Node {
         Some(view)
     }
 
-    /// Has other nodes lead what this one leads of strict tables, so that clients there go on at
-    /// once when it stops.
+    /// Transfers leadership of this node's Raft groups before shutdown, so that clients need not
+    /// wait for elections (Ongaro's thesis, §3.10).
     pub async fn hand_over(&self) {
         let effects = {
             let mut machine = self.machine.lock();

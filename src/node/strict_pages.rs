@@ -1,8 +1,8 @@
-//! Pages of strict tables, in the form of those of eventual ones.
+//! Scans strict tables and returns pages in the same format as for eventual tables.
 //!
-//! Promises: what a page has of one partition key is as it was at one moment, between question and
-//! answer; a page that cannot be made is refused, never shortened. A page of a whole table asks the
-//! leaders of several partitions at once, the more of them the less they have.
+//! Guarantees: a page's items for one partition key form a linearizable snapshot. If a partition
+//! cannot be read, the request fails instead of omitting items. A full-table scan queries several
+//! partition leaders in parallel, and increases the fan-out while partitions are sparse.
 
 use std::sync::{Arc, mpsc};
 
@@ -18,14 +18,15 @@ use crate::protocol::strict::request::{
 };
 use crate::protocol::told;
 
-/// About how many bytes of items a page holds, as in eventual tables. The last item may exceed it.
+/// Approximate size limit of a page, the same as for eventual tables. The last item may exceed it.
 pub(super) const MAX_PAGE_BYTES: u32 = 4 << 20;
-/// How many partitions are asked at a time at most: each answer may have its share of a page.
+/// Maximum number of partitions queried in parallel. They share the page's size limit equally.
 const MAX_TOGETHER: u32 = 64;
-/// How long the node goes on with a page that has something, so that the client sees progress.
+/// Time after which a non-empty page is returned even if it is not full, so that the client sees
+/// progress.
 const MAX_PAGE_MS: u64 = 1_000;
 
-/// A page that is being made.
+/// Accumulates the results of partition scans into one page.
 struct Making {
     ask: PageAsk,
     items: Vec<PageItem>,
@@ -34,22 +35,22 @@ struct Making {
     place: Place,
 }
 
-/// What comes after a part of a page.
+/// Whether a page is complete after adding a partition's results.
 enum Next {
-    /// There is room for more, or it is not known yet whether more follows.
+    /// The page is not full, or it is not known yet whether more items follow.
     More,
     Enough(Option<Place>),
 }
 
 impl Node {
-    /// The table with this id, if it is a strict one.
+    /// Returns the table with this id, or `None` if it does not exist or is not strict.
     pub(super) fn strict_table(&self, id: TableId) -> Option<Arc<Table>> {
         let tables = self.tables();
         let mut strict = tables.values().filter(|table| table.definition.is_strict());
         strict.find(|table| table.id == id).cloned()
     }
 
-    /// Makes a page of a strict table.
+    /// Scans one page of a strict table.
     pub(super) async fn strict_page(&self, table: &Table, ask: PageAsk) -> Result<Page, Refusal> {
         let begun_ms = self.ports.clock.now().monotonic_ms;
         let partitions = self.partition_count();
@@ -57,7 +58,7 @@ impl Node {
             return Err(Refusal::NotReady("no layout is known yet".to_owned()));
         };
         let last = ask.last.0.min(last);
-        // All of one partition is read at once, or with the next page.
+        // A single-partition page comes from one read, which keeps it a consistent snapshot.
         let is_one = ask.place.partition.0 == last;
         let mut making =
             Making { place: ask.place.clone(), items: Vec::new(), bytes: 0, rows: 0, ask };
@@ -101,7 +102,8 @@ impl Node {
         }
     }
 
-    /// What clients see of a data type's item, or why the module does not show it.
+    /// Renders a data type's stored state as the value that clients see, or returns the module's
+    /// error.
     pub async fn view(
         &self,
         table: &Table,
@@ -125,13 +127,13 @@ impl Node {
         }
     }
 
-    /// Too few nodes answered.
+    /// Returns the rejection for a Raft group whose majority did not respond.
     fn unmet(&self) -> Refusal {
         let (copies, _) = self.strict_copies();
         Refusal::unmet(copies / 2 + 1, 0, false)
     }
 
-    /// A refusal of a group, as readers of several items know it.
+    /// Converts a Raft group's rejection to the error type of scans and change feeds.
     pub(super) fn in_words_of_pages(&self, refusal: StrictRefusal) -> Refusal {
         match refusal {
             StrictRefusal::QuorumUnmet { .. } => self.unmet(),
@@ -143,14 +145,14 @@ impl Node {
         }
     }
 
-    /// The node that leads a partition of strict tables, as far as this one knows.
+    /// Returns the partition's Raft leader, or `None` if this node does not know it.
     pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
         self.machine.lock().strict_leader(partition)
     }
 }
 
 impl Making {
-    /// The question for the rest of a partition.
+    /// Builds the scan request for the unread part of a partition.
     fn question(
         &self,
         table: &Table,
@@ -165,7 +167,7 @@ impl Making {
             Some(after) => ask.range.clone().beyond(after, ask.reverse),
             None => ask.range.clone(),
         };
-        // A full page asks for one more item, to know whether anything follows.
+        // If the page is full, still request one item, to find out whether more follow.
         let left = ask.limit.saturating_sub(self.items.len() as u32);
         let listing = Listing {
             range,
@@ -181,7 +183,7 @@ impl Making {
         };
         StrictItem {
             partition,
-            // Any key of the table does.
+            // Placeholder key: only its table id is used.
             key: ItemKey::new(table.id, &[0], None),
             ask: Ask::List(listing),
             attempt: None,
@@ -189,7 +191,7 @@ impl Making {
         }
     }
 
-    /// Takes what a partition has.
+    /// Adds a partition's results to the page and advances the cursor.
     fn take(&mut self, listed: Listed) -> Next {
         let partition = self.place.partition;
         for (key, item) in listed.items {
@@ -210,7 +212,7 @@ impl Making {
         };
         let is_full = self.items.len() >= self.ask.limit as usize;
         match &self.place.after {
-            // The list said that more follows here.
+            // The page is full and this partition has more items.
             Some(_) if is_full => Next::Enough(Some(self.place.clone())),
             _ => Next::More,
         }
@@ -221,7 +223,7 @@ impl Making {
     }
 }
 
-/// An item as pages have it.
+/// Converts a strict-table item to the format used in scan pages.
 pub(super) fn shown(ask: &PageAsk, key: ItemKey, item: Item) -> PageItem {
     let (written_at_us, set) = (item.written_us, forms::set(&item));
     PageItem {

@@ -1,7 +1,7 @@
-//! The node's own tasks: one takes in inputs, and one ticks.
+//! The node's core background tasks: one processes queued inputs, and one drives timers.
 //!
-//! Both run until the node is dropped, and inputs are processed in arrival order. A panic inside a step
-//! stops the process (see `machine_lock.rs`). After any other panic the task is restarted.
+//! Both run until the node is dropped, and inputs are processed in arrival order. A panic inside a
+//! state machine step stops the process. After any other panic the task is restarted.
 
 use std::future::Future;
 use std::sync::{Arc, Mutex, Weak};
@@ -16,19 +16,19 @@ use crate::protocol::effect::Input;
 use crate::protocol::id::{ClusterId, NodeId};
 use crate::protocol::time::STANDSTILL_MS;
 
-/// How often the machine's timers are checked. The shortest of them is a hedge of 50 ms; a tick
-/// that finds nothing due costs about a microsecond.
+/// Interval between state machine ticks. The shortest timer is the 50 ms delay of hedged requests,
+/// and an idle tick costs about a microsecond.
 const TICK: Duration = Duration::from_millis(10);
 
-/// How often the log is told which members went silent and which came back.
+/// Interval at which changes in peer liveness are logged.
 const LOOK_MS: u64 = 1_000;
 
-/// How often the other nodes are told what clients use of what is limited. Until they know, each of
-/// them admits as much again.
+/// Interval at which rate limit usage is sent to peers. In between, each peer can admit the same
+/// amount again.
 const TELL_USED_MS: u64 = 1_000;
 
-/// Inputs from clients and other threads that wait to be taken in. Their number is bounded
-/// elsewhere: by the gate, and by the queues of the store and the sandbox.
+/// Queue of inputs for the state machine from clients and other threads. It is bounded indirectly,
+/// by admission control and by the store's and sandbox's queues.
 #[derive(Default)]
 pub(super) struct Inbox {
     waiting: Mutex<Waiting>,
@@ -38,12 +38,12 @@ pub(super) struct Inbox {
 #[derive(Default)]
 struct Waiting {
     inputs: Vec<Input>,
-    /// Runs since the first of these inputs came.
+    /// Time since the oldest queued input arrived.
     since: Option<Stopwatch>,
 }
 
 impl Inbox {
-    /// Adds an input after those that wait.
+    /// Appends an input, and wakes the inbox task if the queue was empty.
     pub fn put(&self, input: Input) {
         let mut waiting = lock(&self.waiting);
         let is_first = waiting.inputs.is_empty();
@@ -57,12 +57,13 @@ impl Inbox {
         }
     }
 
-    /// Takes the inputs that wait, and puts them before these.
+    /// Moves all queued inputs to the front of `inputs`.
     pub fn take_before(&self, inputs: &mut Vec<Input>) {
         let mut waiting = lock(&self.waiting);
         let since = waiting.since.take();
         if since.is_some_and(|since| since.elapsed_ms() >= STANDSTILL_MS) {
-            // The process stood still, and clients may have given up.
+            // The process was paused, so expire the queued requests: their clients may have timed
+            // out.
             waiting.inputs.iter_mut().for_each(Input::expire);
         }
         waiting.inputs.append(inputs);
@@ -70,8 +71,8 @@ impl Inbox {
     }
 }
 
-/// Starts both tasks, and those that look after indexes. `joined` is called with the cluster once the node
-/// is in one.
+/// Spawns the inbox, tick and index maintenance tasks. `on_join` is called once the node belongs to
+/// a cluster.
 pub(super) fn start(
     inbox: Arc<Inbox>,
     node: Weak<Node>,
@@ -81,12 +82,12 @@ pub(super) fn start(
     tokio::spawn(indexes::compare(node.clone()));
     let taking = node.clone();
     tokio::spawn(keep_up(move || take_in(inbox.clone(), taking.clone())));
-    // Only one task at a time uses it.
+    // The mutex only lets a restarted tick task reuse the callback; it is never contended.
     let joined = Arc::new(Mutex::new(joined));
     tokio::spawn(keep_up(move || tick(node.clone(), joined.clone())));
 }
 
-/// Restarts a task whenever it panics, until it ends otherwise.
+/// Runs a task and restarts it after each panic, until it completes or is cancelled.
 async fn keep_up<T>(task: impl Fn() -> T)
 where
     T: Future<Output = ()> + Send + 'static,
@@ -103,7 +104,7 @@ where
     }
 }
 
-/// Takes in the inputs of other threads, until the node is dropped.
+/// Feeds queued inputs to the state machine in batches, until the node is dropped.
 async fn take_in(inbox: Arc<Inbox>, node: Weak<Node>) {
     let mut inputs = Vec::new();
     loop {
@@ -113,7 +114,8 @@ async fn take_in(inbox: Arc<Inbox>, node: Weak<Node>) {
     }
 }
 
-/// Ticks until the node is dropped.
+/// Drives the state machine's timers, usage broadcasts and status logging, until the node is
+/// dropped.
 async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
     let mut told = false;
     let mut told_used_ms = 0;
@@ -153,7 +155,8 @@ async fn tick(node: Weak<Node>, joined: Arc<Mutex<impl Fn(ClusterId)>>) {
 }
 
 impl Node {
-    /// Whether this is the first node that is up, which looks after strict tables for all.
+    /// Returns whether this node is ready and has the lowest id among the live nodes. That node
+    /// runs cluster-wide maintenance of strict tables.
     pub fn is_first_up(&self) -> bool {
         let machine = self.machine.lock();
         let me = machine.membership().me().node;
@@ -189,7 +192,7 @@ mod tests {
     use crate::transport::Transport;
     use crate::{NoModules, Ports};
 
-    /// A transport without other nodes.
+    /// A transport that discards all messages.
     struct Alone;
 
     impl Transport for Alone {
@@ -198,7 +201,7 @@ mod tests {
         fn contact(&self, _: &Address, _: Message) {}
     }
 
-    /// A clock that moves on each time it is read, and panics once when the test says so.
+    /// A clock that advances on every read, and panics once when `should_panic` is set.
     #[derive(Default)]
     struct Breaking {
         clock: ManualClock,
@@ -213,7 +216,8 @@ mod tests {
         }
     }
 
-    /// Starts a node. Once `dice_break` is set, the next step that draws a random number panics.
+    /// Starts a node. Once `rng_should_panic` is set, the next step that draws a random number
+    /// panics.
     fn node(clock: Arc<Breaking>, dice_break: Arc<AtomicBool>) -> Arc<Node> {
         let identity = Identity {
             name: "n1".into(),
@@ -251,10 +255,9 @@ mod tests {
         node
     }
 
-    /// How long the test waits for an answer.
     const PATIENCE: Duration = Duration::from_secs(60);
 
-    /// Lets ticks pass until this holds.
+    /// Polls `condition` once per tick until it is true. Panics on timeout.
     async fn until(holds: impl Fn() -> bool) {
         for _ in 0..10_000 {
             if holds() {
@@ -287,7 +290,7 @@ mod tests {
         node.item(request).await
     }
 
-    /// Tells a child process of the test below where to panic.
+    /// Environment variable that selects the task in which the test's child process panics.
     const PANIC_IN: &str = "KINFOLD_TEST_PANIC_IN";
 
     /// Makes a step panic in the given task. Returns only if the process survives that.
@@ -351,7 +354,7 @@ mod tests {
         node.apply_config_tables(tables).await.expect("a table");
         until(|| node.tables().contains_key("carts")).await;
         let has_broken = || !clock.breaks.load(Ordering::SeqCst);
-        // Mostly the request reads the clock next, sometimes a tick does.
+        // The next clock read, which panics, is usually for the request and sometimes for a tick.
         for _ in 0..20 {
             clock.breaks.store(true, Ordering::SeqCst);
             let asking = {

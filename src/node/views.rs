@@ -1,5 +1,5 @@
-//! What a node shows of itself and of the cluster. It is the view of this node, and may be a gossip
-//! round old.
+//! Read-only views of the node and the cluster for the status endpoints. They reflect local
+//! knowledge, which may be one gossip round old.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -15,27 +15,27 @@ use crate::protocol::catalog::Digest;
 use crate::protocol::id::{ItemKey, NodeId, Partition, Position, TableId};
 use crate::protocol::membership::Status;
 
-/// What `GET /v1/cluster` shows.
+/// Cluster status, as returned by `GET /v1/cluster`.
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     pub node: Arc<str>,
     pub cluster: Option<String>,
     pub layout_version: u64,
-    /// The version of the layout that reads go by. It is that of the latest layout, except while
-    /// that layout's data is on its way.
+    /// Version of the layout used for reads. It lags the latest layout while data is being
+    /// rebalanced.
     pub layout_read: u64,
     pub members: Vec<MemberView>,
-    /// Partitions with fewer live holders than they should have, by the layout that reads go by.
-    /// They should have as many as there are replicas, or members where those are fewer.
+    /// Number of partitions in the read layout with fewer live replicas than the replication
+    /// factor, or than the member count if that is lower.
     pub under_replicated: u64,
-    /// Items that this node holds of partitions that it does not own, including those that it keeps
-    /// as a stand-in.
+    /// Number of items stored on this node for partitions that it is not a primary of, including
+    /// those held as a fallback.
     pub strays: u64,
-    /// The transfers that fill this node.
+    /// The partition transfers to this node that are in progress.
     pub transfers: Vec<TransferView>,
 }
 
-/// How far a transfer from another node to this one has come.
+/// The progress of a data transfer from another node to this one.
 #[derive(Clone, Debug)]
 pub struct TransferView {
     pub from: Arc<str>,
@@ -44,51 +44,52 @@ pub struct TransferView {
     pub partitions: u64,
 }
 
-/// One member as this node sees it.
+/// The status of one cluster member, as seen by this node.
 #[derive(Clone, Debug)]
 pub struct MemberView {
     pub node: Arc<str>,
     pub address: Arc<str>,
-    /// The member's release, like `0.2`.
+    /// The member's release, such as `0.2`.
     pub release: &'static str,
-    /// joining, up, leaving or removed.
+    /// The membership status: `joining`, `up`, `leaving` or `removed`.
     pub status: &'static str,
     pub up: bool,
     pub zone: Arc<str>,
     pub weight: f64,
     pub partitions: u64,
-    /// Hints that this node holds for the member.
+    /// Number of hints that this node stores for handoff to the member.
     pub hints: u64,
-    /// How far its clock is ahead of this node's, as gossip shows; none before the first round.
+    /// The member's clock minus this node's, estimated from gossip. `None` before the first round.
     pub clock_offset_us: Option<i64>,
-    /// How closed the member says it is.
+    /// The authentication settings that the member reports.
     pub posture: Posture,
 }
 
-/// What `GET /v1/cluster/ring/{table}/{partition_key}` shows.
+/// The ring position and replicas of a key, as returned by `GET
+/// /v1/cluster/ring/{table}/{partition_key}`.
 #[derive(Clone, Debug)]
 pub struct RingView {
     pub position: Position,
     pub partition: Partition,
-    /// Names in order; the first `n` are primaries.
+    /// The key's preference list. The first `n` nodes are primaries.
     pub preference: Vec<PreferenceView>,
 }
 
-/// What `GET /v1/cluster/ring` shows.
+/// The assignment of partitions to nodes, as returned by `GET /v1/cluster/ring`.
 #[derive(Clone, Debug)]
 pub struct OwnersView {
-    /// The node whose view this is.
+    /// Name of the node that produced this view.
     pub node: Arc<str>,
     pub cluster: Option<String>,
-    /// The version of the layout that reads go by.
+    /// Version of the layout used for reads.
     pub layout: u64,
-    /// Names and addresses.
+    /// The name and address of each node in the layout.
     pub nodes: Vec<(Arc<str>, Arc<str>)>,
-    /// For each partition its owners, by their place in `nodes`, the preferred first.
+    /// The primaries of each partition in preference order, as indexes into `nodes`.
     pub owners: Vec<Vec<u32>>,
 }
 
-/// One place of a preference list.
+/// One node in a key's preference list.
 #[derive(Clone, Debug)]
 pub struct PreferenceView {
     pub node: Arc<str>,
@@ -98,18 +99,18 @@ pub struct PreferenceView {
 }
 
 impl Node {
-    /// About how many bytes an item's versions have together, if this node stores them and they are
-    /// many; else 0.
+    /// Returns the approximate total size of an item's siblings if it is large and stored on this
+    /// node, otherwise 0.
     pub fn weight(&self, key: &ItemKey) -> u64 {
         self.ports.store.weight(key)
     }
 
-    /// The weight of the heaviest item of a table.
+    /// Returns the size of the table's largest item on this node, or 0 if it has no large items.
     pub fn heaviest(&self, table: TableId) -> u64 {
         self.ports.store.heaviest(table)
     }
 
-    /// This node's view of the cluster.
+    /// Returns this node's view of the cluster.
     pub fn cluster_view(&self) -> ClusterView {
         let machine = self.machine.lock();
         let membership = machine.membership();
@@ -142,7 +143,7 @@ impl Node {
             let wanted = members.len().min(layout.replicas() as usize);
             (0..layout.partitions())
                 .filter(|&partition| {
-                    // A replica that is still being filled does not count.
+                    // This node does not count as a live replica while it is being rebuilt.
                     let live = layout.holders(Partition(partition)).filter(|&node| {
                         machine.is_up(node) && (node != me || membership.is_filled())
                     });
@@ -176,15 +177,16 @@ impl Node {
         }
     }
 
-    /// The number of partitions, and of nodes that hold each. Both are fixed when the cluster is
-    /// founded. None before they are known.
+    /// Returns the partition count and replication factor, both fixed at bootstrap. Returns `None`
+    /// until a layout is known.
     pub fn shape(&self) -> Option<(u32, u32)> {
         let machine = self.machine.lock();
         let layout = machine.membership().layout()?;
         Some((layout.partitions(), layout.replicas()))
     }
 
-    /// Which nodes hold an item; none before a layout is known, or if there is no such table.
+    /// Returns a key's partition and preference list, or `None` if the table does not exist or no
+    /// layout is known.
     pub fn ring_view(&self, table: &str, partition_key: &[u8]) -> Option<RingView> {
         let machine = self.machine.lock();
         let definition = machine.tables().get(table)?.definition.clone();
@@ -209,7 +211,7 @@ impl Node {
         Some(RingView { position, partition, preference })
     }
 
-    /// Which nodes own which partitions; none before a layout is known.
+    /// Returns the primaries of every partition, or `None` until a layout is known.
     pub fn owners_view(&self) -> Option<OwnersView> {
         let (cluster, layout, nodes) = {
             let machine = self.machine.lock();
@@ -235,7 +237,7 @@ impl Node {
         })
     }
 
-    /// The bytes of a module that this node holds.
+    /// Returns a module's bytes, or `None` if it is missing or unreadable on this node.
     pub fn module_bytes(&self, digest: Digest) -> Option<Bytes> {
         self.ports.modules.bytes(digest).unwrap_or_else(|error| {
             tracing::warn!(%digest, %error, "a module cannot be read");
@@ -243,17 +245,17 @@ impl Node {
         })
     }
 
-    /// How a module has fared on this node.
+    /// Returns a module's execution statistics on this node.
     pub fn module_health(&self, digest: Digest) -> ModuleFigures {
         self.ports.modules.health(digest)
     }
 
-    /// The modules that have failed on this node, and how.
+    /// Returns the failure and quarantine state of each module that has failed on this node.
     pub fn troubles(&self) -> BTreeMap<Digest, Trouble> {
         self.ports.guests.troubles()
     }
 
-    /// Everything that `/metrics` shows, as Prometheus text.
+    /// Renders the response body of `/metrics`.
     pub fn metrics_text(&self) -> String {
         let counters = self.machine.lock().counters();
         let cluster = self.cluster_view();

@@ -1,8 +1,8 @@
-//! Clients that wait for an item of a strict table to change.
+//! Wakes clients that are long-polling for a change to a strict-table item.
 //!
-//! Promises: whoever waits is woken when this node hears that the item changed; a node without
-//! copies of the item hears nothing, so its clients have to look themselves. This is only a hint:
-//! what the item is, its group says.
+//! A watcher is woken when the local replica applies a write to its item. A node without a replica
+//! gets no notifications, so its watchers poll. A wake-up is only a signal: the item must still be
+//! read through its Raft group.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,31 +17,31 @@ use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::strict::entry::Change;
 use crate::protocol::strict::storage::StrictRequest;
 
-/// How long a client waits at most before it looks again, at a node that has a copy: in case a
-/// message was lost.
+/// Fallback poll interval on a node that has a replica of the item, in case a message was lost.
 const LOOK: Duration = Duration::from_secs(10);
-/// The same at a node that has none. A client waits for the change about half as long.
+/// Poll interval on a node without a replica of the item. On average, a change is noticed after
+/// half of it.
 const LOOK_ELSEWHERE: Duration = Duration::from_secs(1);
 
-/// The items for which clients wait.
+/// Registry of the items that clients are watching.
 #[derive(Default)]
 pub(crate) struct Watchers {
-    /// How many items there are, for a look without the lock.
+    /// Number of watched items, readable without taking the lock.
     count: AtomicUsize,
     items: Mutex<BTreeMap<ItemKey, Arc<Notify>>>,
 }
 
-/// One client that waits.
+/// One client's watch on an item, unregistered when dropped.
 pub struct Watch<'n> {
     node: &'n Node,
     key: ItemKey,
     changed: Arc<Notify>,
-    /// After how long it should look again.
+    /// Time after which the client should read the item again even without a notification.
     pub look: Duration,
 }
 
 impl Watchers {
-    /// Wakes those whose items this request to the store changes.
+    /// Wakes the watchers of the items that this store request modifies.
     pub fn on_store(&self, request: &StoreRequest) {
         let StoreRequest::Strict(StrictRequest::Commit(commit)) = request else {
             return;
@@ -61,14 +61,14 @@ impl Watchers {
         }
     }
 
-    /// Wakes all, since the node is about to stop.
+    /// Wakes all watchers so that they can respond before the node shuts down.
     pub fn end(&self) {
         lock(&self.items).values().for_each(|changed| changed.notify_waiters());
     }
 }
 
 impl Node {
-    /// Begins to wait for changes of an item. Call this before you read it.
+    /// Starts watching an item. Call it before reading the item, so that no change is missed.
     pub fn watch(&self, partition: Partition, key: &ItemKey) -> Watch<'_> {
         let is_here = self.machine.lock().holds_strict(partition);
         let mut items = lock(&self.watchers.items);
@@ -84,7 +84,7 @@ impl Node {
 }
 
 impl Watch<'_> {
-    /// Ends at the next change after this call.
+    /// Returns a future that completes at the item's next change after this call.
     pub fn next(&self) -> impl Future<Output = ()> + use<> {
         let mut changed = Box::pin(self.changed.clone().notified_owned());
         changed.as_mut().enable();
@@ -96,8 +96,8 @@ impl Drop for Watch<'_> {
     fn drop(&mut self) {
         let watchers = &self.node.watchers;
         let mut items = lock(&watchers.items);
-        // It lets go under the lock, so that of two that end at once the second one sees that
-        // nobody is left.
+        // Drop the reference under the lock, so that the last of several concurrent drops removes
+        // the entry.
         drop(std::mem::take(&mut self.changed));
         let is_left = |changed: &Arc<Notify>| Arc::strong_count(changed) == 1;
         if items.get(&self.key).is_some_and(is_left) {

@@ -1,22 +1,20 @@
-//! Which items changed, and in what order: the logs that nodes keep for tables that ask for it.
+//! The change feed of eventual tables: per-node change logs and consumer cursors.
 //!
-//! Each file of a node's store numbers the changes of its rows, whether a client, a peer or a
-//! transfer brought them. A reader of changes follows one owner of each partition, and its cursor
-//! holds the numbers up to which it has read. It gets states and not events: an item that changed
-//! twice comes once. (Compare CouchDB's changes feed and DynamoDB's streams; neither outlives the
-//! node that it is read from without a start from zero or a second log.)
+//! Each store file assigns a sequence number to every row change, whether it came from a client, a
+//! peer or a transfer. A consumer reads each partition from one primary, and its cursor holds the
+//! sequence numbers it has reached. The feed delivers states, not events, so several changes to an
+//! item can be coalesced. (Compare CouchDB's changes feed and DynamoDB Streams, which need a
+//! restart from zero or a second log to survive the loss of a node.)
 //!
-//! When two owners compare their trees and find a partition alike, each notes how far the other's
-//! log had come ([`Agreed`]). A reader that loses its owner goes on from there at another owner.
+//! When anti-entropy finds two replicas equal, each records the other's log position
+//! ([`LogSyncPoint`]). A consumer that fails over to another primary resumes from that sync point.
 //!
-//! A log that began empty got the existing items by transfer, but no deletion that had been
-//! forgotten before. So owners keep the deletions of a table for as long as its changes and a
-//! little longer, and such a log counts as complete only for a reader that had read everything
-//! within that time ([`Seen`]).
+//! A new replica's log has the transferred items, but not tombstones that were already purged.
+//! Primaries therefore retain tombstones slightly longer than changes, and such a log is complete
+//! only for a consumer that caught up within that period ([`CatchUpPoint`]).
 //!
-//! Promises: a place covers only committed changes; a reader gets every change that follows its
-//! place in the log of an owner, or of another owner that agreed with it, or its place is refused
-//! as too old.
+//! Guarantees: a cursor covers only committed changes. A consumer receives every change after its
+//! cursor, even across failover, or the cursor is rejected as too old.
 
 use std::collections::BTreeSet;
 
@@ -32,35 +30,34 @@ use super::questions::Inquiry;
 use super::siblings::{SiblingSet, StateHash};
 use super::trees::Class;
 
-/// The most items that a page of changes has, because the node makes the page in memory.
+/// Maximum number of items in a change feed page, which is built in memory.
 pub const MAX_ITEMS: u32 = 1_000;
 
-/// How much longer than its table's changes a deletion is kept, in milliseconds. Half of it is for
-/// readers that waited before they came back with their cursor, half for owners that learn late of
-/// the deletion.
+/// How much longer tombstones are retained than a table's changes, in milliseconds. Half allows for
+/// consumers that resume late, and half for primaries that receive the tombstone late.
 pub const LATE_MS: u64 = 10 * 60_000;
 
-/// A change of a row, as the log holds it.
+/// The change log entry for a row update.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Logged {
-    /// Its number in the partition's file.
+    /// Sequence number within the store file that holds the partition.
     pub sequence: u64,
-    /// When the item ends by itself.
+    /// The item's expiry times.
     pub ends: Ends,
 }
 
-/// How far a reader has read a node's log.
+/// A position in one node's change log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Reached {
-    /// The log's id. A store that may have forgotten something begins another log.
+    /// Identifies the log. A store that may have lost data starts a log with a new id.
     pub log: u64,
-    /// The last number that was read in each file of the store. The partition's number modulo the
-    /// number of files says in which file it lies.
+    /// The last sequence number read from each store file. Partition `p` is in file `p %
+    /// sequences.len()`.
     pub after: Vec<u64>,
 }
 
 impl Reached {
-    /// The number up to which this partition was read.
+    /// Returns the last sequence number read from the partition's store file.
     pub fn of(&self, partition: Partition) -> u64 {
         let files = self.after.len().max(1);
         let place = self.after.get(partition.0 as usize % files);
@@ -68,41 +65,41 @@ impl Reached {
     }
 }
 
-/// Where an owner begins to read its log.
+/// The point from which a primary reads its change log.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum From {
-    /// With changes that are made after the request.
+    /// Only changes made after the request.
     Now,
-    /// With the oldest change that the owner keeps.
+    /// The oldest retained change.
     Start,
-    /// Behind this place, which may be one in another node's log.
+    /// After this position, which may refer to another node's log.
     After(Reached),
 }
 
-/// A set of partitions, as ranges from a first one to a last one, in order.
+/// A set of partitions, stored as sorted inclusive ranges.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Partitions(Vec<(u32, u32)>);
 
 impl Partitions {
-    /// Whether the partition is in the set.
+    /// Returns whether the set contains `partition`.
     pub fn contain(&self, partition: Partition) -> bool {
         let place = self.0.partition_point(|(_, last)| *last < partition.0);
         let stretch = self.0.get(place);
         stretch.is_some_and(|(first, _)| *first <= partition.0)
     }
 
-    /// Each partition of the set.
+    /// Iterates over the partitions in ascending order.
     pub fn iter(&self) -> impl Iterator<Item = Partition> + '_ {
         let stretches = self.0.iter();
         stretches.flat_map(|(first, last)| (*first..=*last).map(Partition))
     }
 
-    /// Whether the set is empty.
+    /// Returns whether the set has no partitions.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether all partitions are below this number, and none is named twice.
+    /// Returns whether the ranges are sorted, disjoint and within `0..partitions`.
     pub fn are_below(&self, partitions: u32) -> bool {
         let are_sound = self.0.iter().all(|(first, last)| first <= last);
         let are_apart = self.0.is_sorted_by(|one, next| one.1 < next.0);
@@ -111,7 +108,7 @@ impl Partitions {
 }
 
 impl FromIterator<Partition> for Partitions {
-    /// Takes the partitions in any order.
+    /// Collects partitions, given in any order, into ranges.
     fn from_iter<I: IntoIterator<Item = Partition>>(partitions: I) -> Self {
         let mut stretches: Vec<(u32, u32)> = Vec::new();
         for Partition(partition) in partitions.into_iter().collect::<BTreeSet<_>>() {
@@ -124,58 +121,57 @@ impl FromIterator<Partition> for Partitions {
     }
 }
 
-/// The node that serves a reader of changes asks an owner what changed in these partitions of a
-/// table.
+/// A request to read a primary's change log, sent by the node that serves a change feed consumer.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ask {
     pub table: TableId,
     pub partitions: Partitions,
     pub from: From,
-    /// When the reader began, in microseconds since the Unix epoch. The reader must get what was
-    /// written since: a log that began earlier has all of that.
+    /// When the consumer subscribed, in microseconds since the Unix epoch. It must receive all
+    /// later writes, so any log created before this time is complete for it.
     pub since_us: u64,
-    /// Whether the reader has seen all deletions that owners may have forgotten. If not, a log that
-    /// begins with transferred items lacks some of them.
+    /// Whether the consumer has already seen all tombstones that may have been purged. If not, a
+    /// log that was populated by a transfer may be missing deletes.
     pub is_recent: bool,
-    /// How many items the answer may have.
+    /// Maximum number of items in the response.
     pub limit: u32,
 }
 
-/// An item that changed.
+/// The current state of a changed item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Row {
     pub key: ItemKey,
     pub state: StateHash,
-    /// What the owner holds of the item; empty if it has forgotten the item's deletion.
+    /// The primary's state of the item; empty if its tombstone was purged.
     pub set: SiblingSet,
 }
 
-/// An owner's answer: the changes that follow a place in its log.
+/// A batch of consecutive changes from a primary's change log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Stretch {
     pub rows: Vec<Row>,
-    /// The place from which to go on.
+    /// The log position from which to resume.
     pub reached: Reached,
-    /// Whether the owner had committed no further changes.
+    /// Whether the batch includes the last committed change.
     pub done: bool,
 }
 
-/// What the node that serves a reader of changes asks an owner.
+/// A request from the node that serves change feed consumers to a primary.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Question {
-    /// Which items changed?
+    /// Sent to fetch the next batch of changes.
     Read(Ask),
-    /// Did any item of this table change? The node asks this again and again while readers wait.
-    /// The answer has no rows; its place differs after each change.
+    /// Sent periodically while consumers long-poll this table. The response has no rows, but its
+    /// position advances with every change.
     Peek(TableId),
 }
 
-/// The part of a node that waits for the answer.
+/// Identifies the consumers that wait for the response to a change log request.
 #[derive(Clone, Debug)]
 pub(super) enum Asker {
-    /// The readers for which the question with this number was asked.
+    /// The consumers that share the fetch with this id.
     Readers(u64),
-    /// The readers that wait for a change of this table.
+    /// The consumers that long-poll this table.
     Peek(TableId),
 }
 
@@ -228,8 +224,8 @@ impl Inquiry for Question {
     }
 }
 
-/// The logs of two owners at a moment when their rows of a partition were the same: `mine` is the
-/// number of the last change in this node's log, `theirs` in the other's.
+/// The change log positions of this node and a peer at a time when their replicas of a partition
+/// were equal.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Agreed {
     pub partition: Partition,
@@ -238,29 +234,27 @@ pub struct Agreed {
     pub mine: u64,
 }
 
-/// How a store keeps the changes of its tables.
+/// The change log retention settings for a store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Retention {
-    /// The time, in microseconds since the Unix epoch.
+    /// The current time, in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// The tables whose changes the store keeps, and for how long, in microseconds. It drops the
-    /// changes of all other tables.
+    /// Retention per table, in microseconds. The store drops the changes of all other tables.
     pub tables: Vec<(TableId, u64)>,
-    /// Whether the node has just started, or these tables are new. Later changes then get numbers
-    /// above `now_us`. A disk that was put back may not know it, and readers would skip whatever
-    /// got the numbers that they have passed.
+    /// Whether to advance sequence numbers past `now_us`. Set at startup and for new tables: a
+    /// restored disk could otherwise reuse numbers that consumers have already passed.
     pub begins: bool,
 }
 
-/// Where a reader is: which node it follows for which partitions, and how far it has read there.
+/// A change feed consumer's position: the source node and log position for each partition.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Cursor {
-    /// See [`Ask::since_us`].
+    /// When the consumer subscribed; see [`ChangeLogRead::subscribed_at_us`].
     pub since_us: u64,
     pub followed: Vec<Followed>,
 }
 
-/// Partitions that a reader reads from one node.
+/// The partitions that a consumer reads from one node, and its position in that node's log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Followed {
     pub node: NodeId,
@@ -269,19 +263,19 @@ pub struct Followed {
     pub seen: Seen,
 }
 
-/// When a reader had read all changes, and under which layout.
+/// The time and layout version at which a consumer was last fully caught up.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Seen {
-    /// In microseconds since the Unix epoch, by the members' shared time.
+    /// Cluster time, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// The layout's version.
+    /// The version of the layout that reads used at that time.
     pub layout: u64,
 }
 
 impl Seen {
-    /// Whether a reader that comes back at `now` has missed no deletion that owners have forgotten,
-    /// see [`Ask::is_recent`]. None if it cannot go on: it was away for too long and the layout
-    /// changed meanwhile, so any owner may have been none for a time.
+    /// Returns whether a consumer that resumes at `now` cannot have missed a purged tombstone; see
+    /// [`ChangeLogRead::is_within_retention`]. Returns `None` if it cannot resume at all: the
+    /// retention has passed and the layout has changed, so any primary's log may have gaps.
     pub fn is_recent(&self, now: Seen, kept_ms: u64) -> Option<bool> {
         let late_us = kept_ms.saturating_add(LATE_MS / 2).saturating_mul(1_000);
         match self.at_us.saturating_add(late_us) >= now.at_us {
@@ -291,40 +285,40 @@ impl Seen {
     }
 }
 
-/// Where a reader of changes begins.
+/// The point from which a consumer reads the change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Begin {
-    /// With changes that are made after the question.
+    /// Only changes made after the request.
     Now,
-    /// With the oldest change that owners keep.
+    /// The oldest retained change.
     Start,
     After(Cursor),
 }
 
-/// What a reader of changes asks of its node; see `protocol/pages/change_readers.rs`.
+/// A consumer's request for a page of the change feed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ChangesAsk {
     pub table: TableId,
     pub begin: Begin,
-    /// How many items there are at most, `0..=`[`MAX_ITEMS`].
+    /// Maximum number of items, in `0..=`[`MAX_PAGE_ITEMS`].
     pub limit: u32,
-    /// How long to wait for a first change.
+    /// Long-poll timeout: how long to wait for the first change.
     pub wait_ms: u64,
 }
 
-/// Items that changed, each in its present state.
+/// A page of the change feed, with each changed item in its current state.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Changes {
-    /// Deleted ones are [`Response::Absent`](super::message::Response::Absent).
+    /// The changed items. Deleted items are [`Response::Absent`](super::message::Response::Absent).
     pub items: Vec<PageItem>,
-    /// Where the reader goes on.
+    /// The cursor for the next page.
     pub cursor: Cursor,
-    /// Whether more changes were there already.
+    /// Whether more changes are already available.
     pub more: bool,
 }
 
 impl Cursor {
-    /// Whether the cursor names each of this many partitions exactly once.
+    /// Returns whether the cursor lists each partition in `0..partitions` exactly once.
     pub fn is_whole(&self, partitions: u32) -> bool {
         let all = self.followed.iter();
         let all = all.flat_map(|followed| followed.partitions.iter());

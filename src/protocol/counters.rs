@@ -1,22 +1,22 @@
-//! What a machine counts: how often things went one way or the other since the process began, and
-//! what `/metrics` calls it. Nothing decides by these numbers.
+//! The state machine's counters and gauges, and their names in `/metrics`. They never affect
+//! protocol decisions.
 
-/// How a number moves.
+/// The Prometheus type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// It only grows.
+    /// A monotonically increasing total.
     Counter,
-    /// It is what holds now.
+    /// A current value that can rise and fall.
     Gauge,
 }
 
-/// A number as `/metrics` shows it.
+/// One sample of the `/metrics` output.
 #[derive(Clone, Copy, Debug)]
 pub struct Measure {
     pub kind: Kind,
     pub name: &'static str,
     pub help: &'static str,
-    /// Tells numbers of one name apart. These stand one after the other.
+    /// Label name and value. Samples of the same metric are adjacent.
     pub label: Option<(&'static str, &'static str)>,
     pub value: u64,
 }
@@ -31,7 +31,7 @@ macro_rules! counters {
         }
         Hidden { $($(#[$about:meta])* $hidden:ident,)* }
     ) => {
-        /// What a machine has counted.
+        /// The state machine's counters and gauges since process start.
         #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
         pub struct Counters {
             $(#[doc = $help] pub $field: u64,)*
@@ -39,7 +39,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// What `/metrics` shows of it.
+            /// Returns the samples to export in `/metrics`.
             pub fn measures(&self) -> Vec<Measure> {
                 vec![$(Measure {
                     kind: Kind::$kind,
@@ -119,10 +119,10 @@ counters! {
             "Requests that this node coordinates now";
     }
     Hidden {
-        /// When this node last compared roots with a peer, in milliseconds of the machine's time.
+        /// When this node last compared Merkle roots with a peer, on the monotonic clock.
         compared_ms,
         sessions_begun,
-        /// About how many bytes of rows this node's own sessions moved.
+        /// Approximate bytes transferred by the anti-entropy sessions that this node initiated.
         exchange_bytes,
     }
 }

@@ -1,9 +1,13 @@
-//! Edits: operations and whole copies for a data type that is told what their client had not seen, so
-//! that it can work on the version that the client had before it.
+//! Edits: changes to a CRDT, such as collaborative text, relative to the version that the client
+//! read.
 //!
-//! An edit is carried out like an operation. Promises: a module is only asked with a state that has all
-//! that the client saw; the context of a brief answer names the client's own copy, and nothing that others
-//! did meanwhile, so that its next edit keeps their changes.
+//! An edit is either an operation or a full modified document, and is applied like any operation.
+//! The module also receives the writes that the client had not seen, so that it can reconstruct the
+//! client's base version.
+//!
+//! Guarantees: the module only gets a state that includes everything the client saw. The context in
+//! a minimal response covers only the client's own copy, so its next edit preserves concurrent
+//! changes.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -13,19 +17,19 @@ use super::dot::{Actor, Dot};
 use super::message::Refusal;
 use super::once::{Once, is_key};
 
-/// What a client sends.
+/// A client's edit of a CRDT, based on a version that it has read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Edit {
     pub body: Bytes,
-    /// Whether the body is a changed copy of the view. Otherwise it is an operation.
+    /// Whether the body is the full modified document instead of an operation.
     pub is_whole: bool,
-    /// The version that the client changed.
+    /// The causal context of the version that the client edited.
     pub client: Context,
-    /// Whether the client goes on with its own copy, and wants no view.
+    /// Whether to respond with only a context, because the client continues from its local copy.
     pub is_brief: bool,
 }
 
-/// Writes of one actor, from the first counter to the last.
+/// An inclusive range of one actor's write counters.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Hash)]
 pub struct Span {
     pub actor: Actor,
@@ -33,24 +37,26 @@ pub struct Span {
     pub last: u64,
 }
 
-/// What a module is told of an edit besides its body.
+/// The metadata that a module needs to reconstruct an edit's base version.
 #[derive(Clone, PartialEq, Eq, Debug, Hash)]
 pub struct Basis {
     pub is_whole: bool,
-    /// The item's writes that the client had not seen, ascending.
+    /// The item's writes that the client had not seen, in ascending order.
     pub unseen: Vec<Span>,
 }
 
-/// The entries of a context that name nodes.
+/// Returns the context's entries for nodes, skipping idempotency keys.
 fn nodes(context: &Context) -> impl Iterator<Item = (Actor, &Seen)> {
     context.iter().filter(|(actor, _)| !is_key(*actor))
 }
 
 impl Edit {
-    /// Holds the client's context against that of the item, which names `max_actors` nodes at most.
+    /// Compares the client's context with the item's to find the writes that the client has not
+    /// seen.
     ///
-    /// Writes of nodes that the item has forgotten count as seen. They are older than those of the oldest
-    /// node that it remembers, so the client must have seen that one's.
+    /// Writes of actors truncated from the item's context count as seen. They predate the oldest
+    /// remaining actor's, so the edit is rejected unless the client has seen those. It is also
+    /// rejected if the item is missing a write that the client saw.
     pub(crate) fn basis(&self, item: &Context, max_actors: usize) -> Result<Basis, Refusal> {
         let oldest = nodes(item).min_by_key(|(_, seen)| seen.newest_us);
         let oldest = oldest.filter(|_| nodes(item).count() >= max_actors);
@@ -76,11 +82,11 @@ impl Edit {
         Ok(Basis { is_whole: self.is_whole, unseen: unseen.collect() })
     }
 
-    /// The writes of one node that the client lacks.
+    /// Returns the ranges of one actor's writes that the client has not seen.
     fn unseen(&self, actor: Actor, item: &Seen) -> Vec<Span> {
         let own = nodes(&self.client).find(|(known, _)| *known == actor);
         let (upto, single) = own.map_or((0, &[][..]), |(_, it)| (it.contiguous, &it.beyond[..]));
-        // An item that had forgotten the node knows only its later writes.
+        // If the actor was once truncated from the context, only its later writes are known.
         let known_from = match item.contiguous {
             0 => item.beyond.first().copied().unwrap_or(1),
             _ => 1,
@@ -96,15 +102,17 @@ impl Edit {
         spans
     }
 
-    /// The context of the client's copy after this edit, which has this dot and time.
+    /// Returns the context of the client's local copy after this edit, given the edit's dot and
+    /// timestamp.
     pub(crate) fn context_after(&self, (dot, written_at_us): (Dot, u64)) -> Context {
         let mut context = self.client.clone();
         context.add(dot, written_at_us);
         context
     }
 
-    /// The same for an edit that was carried out before. Its dot is only known while it is the last one of
-    /// its node; after that the context is empty, and the client has to read.
+    /// Returns the client's context for a deduplicated retry. The original dot can be recovered
+    /// only while it is its actor's latest write; otherwise the context is empty and the client
+    /// must read again.
     pub(crate) fn context_after_repeat(&self, once: Once, item: &Context) -> Context {
         let written_at_us = item.newest_of(once.dot().actor);
         let mut writers = nodes(item).filter(|(_, seen)| seen.newest_us == written_at_us);
@@ -130,7 +138,7 @@ mod tests {
         Dot { actor, counter }
     }
 
-    /// Later nodes write later.
+    /// Builds a context in which higher node ids have later timestamps.
     fn context(writes: &[(u64, &[u64])]) -> Context {
         let mut context = Context::new();
         for (node, counters) in writes {
@@ -171,7 +179,7 @@ mod tests {
 
     #[test]
     fn forgotten_writes_count_as_seen_only_for_clients_that_are_new_enough() {
-        // Node 1 is forgotten, and node 4 was until it wrote again.
+        // Node 1 is truncated from the context. Node 4 was truncated, and then wrote again.
         let item = context(&[(2, &[1, 2]), (3, &[1]), (4, &[8, 9])]);
         let client = edit(&[(1, &[1]), (2, &[1, 2]), (4, &[8])]);
         assert_eq!(unseen(&client, &item, 3), [(3, 1, 1), (4, 9, 9)]);

@@ -1,11 +1,12 @@
-//! What machines ask of their shell, and what the shell brings back.
+//! The interface between the node state machine and its runtime.
 //!
-//! A machine is stepped with an [`Input`] and answers with [`Effect`]s. It never waits: the answer
-//! of a store or a guest comes back as another input, under the number of the effect. Promises of
-//! the shell: it answers every store and guest effect exactly once; answers about one partition
-//! come in the order in which the store did the work, so that the Merkle trees, which follow its
-//! changes, never take an older state for a newer one; all other answers come in any order; a
-//! message may be lost, delayed, repeated or reordered.
+//! Each step consumes an [`Input`] and returns [`Effect`]s. The state machine never blocks: the
+//! result of a store or module effect arrives as a later input with the same job id.
+//!
+//! The runtime guarantees exactly one result per store or module effect. Results for one partition
+//! arrive in the order in which the store executed them, so Merkle trees never apply a stale
+//! change. Other results arrive in any order. Network messages can be lost, delayed, duplicated or
+//! reordered.
 
 mod asking;
 mod extent;
@@ -34,7 +35,7 @@ use super::strict;
 use super::strict::storage::{StrictReply, StrictRequest};
 use super::trees::Class;
 
-/// A number that pairs a store or guest effect with its answer.
+/// Correlates a store or module effect with its result.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct JobId(pub u64);
 
@@ -44,7 +45,7 @@ impl From<JobId> for u64 {
     }
 }
 
-/// A number that pairs a client's request with its response.
+/// Correlates a client request with its response.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct RequestId(pub u64);
 
@@ -56,49 +57,46 @@ impl From<RequestId> for u64 {
 
 pub use kinfold_cluster::membership::Address;
 
-/// What happens to a machine.
+/// An event that the runtime delivers to the node state machine.
 #[derive(Debug)]
 pub enum Input {
-    /// A client asks something of this node.
+    /// A client request for an item in an eventual table.
     Client { request: RequestId, item: ItemRequest },
     /// A message arrived from a peer whose handshake was accepted.
     Peer { from: NodeId, message: Message },
-    /// The shell never handed these messages to the network, because the peer could not be reached
-    /// or its queue was full. So what they asked did not happen. `to` is [`NodeId::NOBODY`] for a
-    /// contact.
+    /// A message was definitely not sent, because the peer was unreachable or its send queue was
+    /// full. `to` is [`NodeId::UNSPECIFIED`] for a message to a seed address.
     Undelivered { to: NodeId, message: Message, overloaded: bool },
-    /// The connection to the peer broke: what was sent on it may or may not have arrived.
+    /// The connection to a peer failed. Messages in flight may or may not have arrived.
     Disconnected { peer: NodeId },
-    /// A store effect is done.
+    /// The store completed a request.
     Stored { job: JobId, reply: Stored },
-    /// A guest effect is done.
+    /// A WASM module call completed.
     Guest { job: JobId, reply: GuestReply, cost: GuestCost },
-    /// This node holds these modules.
+    /// These modules are durable and ready to run on this node.
     ModulesHeld { digests: Vec<Digest> },
-    /// These modules recognise an operation that a client sends again. The shell says so before it
-    /// says that they are held.
+    /// These modules deduplicate retried operations. The runtime sends this before `ModulesLoaded`.
     ModulesCountOnce { digests: Vec<Digest> },
-    /// Time passed; timers that are due fire.
+    /// A periodic tick that fires due timers.
     Tick,
-    /// How much this node's clients have used since the last such input. The machine tells the
-    /// other members.
+    /// Rate limit usage by local clients since the last report, to broadcast to the other members.
     Used { used: Vec<(ShareId, Usage)> },
-    /// An operator asks for a change of the catalog that is durable on a majority.
+    /// An operator requests a catalog change, to be made durable on a majority.
     Publish { request: RequestId, change: CatalogChange, timeout_ms: u64 },
-    /// A module that arrived could not be written to disk. The machine fetches it again.
+    /// A fetched module could not be written to disk, and must be fetched again.
     ModuleNotKept { digest: Digest },
-    /// The shell asks for a page of a table's items.
+    /// A request for one page of a table scan.
     Page { request: RequestId, ask: PageAsk },
-    /// The shell asks for the sums of a partition's rows.
+    /// A request for the Merkle bucket hashes of a partition.
     Sums { request: RequestId, ask: SumsAsk },
-    /// The shell asks which items of a table changed.
+    /// A request for one page of a table's change feed.
     Changes { request: RequestId, ask: ChangesAsk },
-    /// A client asks something of an item in a strict table.
+    /// A client request for an item in a strict table.
     Strict { request: RequestId, item: Box<StrictItem> },
 }
 
 impl Input {
-    /// The input waited for so long that its client may have given up.
+    /// Marks a client request as timed out, because it was queued for too long.
     pub fn expire(&mut self) {
         match self {
             Input::Client { item, .. } => item.timeout_ms = 0,
@@ -108,304 +106,297 @@ impl Input {
     }
 }
 
-/// What a machine asks of its shell.
+/// An action that the node state machine requests from its runtime.
 #[derive(Debug)]
 pub enum Effect {
-    /// Hand the message to the network. `address` is the last one at which the peer listened.
+    /// Sends a message to a peer at its last known address.
     Send { to: NodeId, address: Address, message: Message },
-    /// As `Send`, to a seed that is known by its address only.
+    /// Sends a message to a seed whose node id is unknown.
     Contact { address: Address, message: Message },
-    /// Read or change what this node stores.
+    /// Submits a request to the local store.
     Store { job: JobId, request: StoreRequest },
-    /// Run a guest.
+    /// Calls a WASM module.
     Guest { job: JobId, request: GuestRequest },
-    /// Answer a client.
+    /// Responds to a client.
     Respond { request: RequestId, response: Response },
-    /// A peer asks for the bytes of a module: send them if they are here.
+    /// Sends a module's bytes to the peer that requested them, if this node has them.
     ServeModule { to: NodeId, address: Address, digest: Digest },
-    /// The bytes of a module that this node lacked have arrived: write them to disk.
+    /// Writes a fetched module to disk.
     KeepModule { digest: Digest, bytes: Bytes },
-    /// Tables or reconcilers changed: shells that cache them must read them again.
+    /// Tables or reconcilers changed, so the runtime must refresh its caches.
     CatalogChanged,
-    /// Members came, left or changed their address.
+    /// Members joined, left or changed their address.
     MembersChanged,
-    /// Peers remember deeds of this node that its own memory lacks: the store takes this
-    /// incarnation, durably.
+    /// Persists a new store incarnation, because gossip showed that this node has lost state.
     RenewIncarnation { incarnation: u64 },
-    /// Show this text to an operator.
+    /// Reports a problem to the operator.
     Fault { text: String },
-    /// Tell the operator what became of the change.
+    /// Returns the result of a catalog change to the operator.
     Published { request: RequestId, outcome: Result<Applied, PublishRefused> },
-    /// No reconciler uses this module any more: the shell may drop what it keeps of it in memory.
+    /// Allows the runtime to unload a module that no reconciler uses.
     ForgetModule { digest: Digest },
-    /// How much the clients of another node have used of what the limits count.
+    /// Reports the rate limit usage of another node's clients.
     UsedElsewhere { used: Vec<(ShareId, Usage)> },
-    /// The page that the shell asked for, or why there is none.
+    /// Responds to a scan request.
     Page { request: RequestId, page: Result<Page, Refusal> },
-    /// The sums that the shell asked for, or why there are none.
+    /// Responds to a request for Merkle bucket hashes.
     Sums { request: RequestId, sums: Result<Sums, Refusal> },
-    /// The changes that the shell asked for, or why there are none.
+    /// Responds to a change feed request.
     Changes { request: RequestId, changes: Result<Changes, Refusal> },
-    /// Answer a client that asked something of a strict table.
+    /// Responds to a client request on a strict table.
     Strict { request: RequestId, response: Box<strict::request::Response> },
 }
 
-/// A question for the sums of a partition; see `protocol/pages/sums.rs`.
+/// A request for the Merkle bucket hashes of a partition, used by incremental backups.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SumsAsk {
-    /// The sums also cover other tables with as many copies.
+    /// Selects the Merkle tree, which also covers other tables with the same replication factor.
     pub table: TableId,
     pub partition: Partition,
-    /// How many owners must agree.
+    /// Number of primaries that must agree on each hash.
     pub r: u32,
     pub timeout_ms: u64,
 }
 
-/// The sums of a partition's rows, one for each bucket of its Merkle tree.
+/// The hash of each bucket in a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Sums {
     pub sums: Vec<Sum>,
-    /// Buckets about which the owners do not agree.
+    /// Buckets whose hashes differ between primaries.
     pub unsure: BTreeSet<u32>,
 }
 
-/// Where a page begins: partitions come one after the other, and in each of them items in
-/// the order of their keys.
+/// A position in a table scan, which proceeds by partition and then by key.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Place {
     pub partition: Partition,
-    /// After this key, in the order of the page; none: where the partition begins.
+    /// Exclusive start key in scan order; `None` for the start of the partition.
     pub after: Option<ItemKey>,
 }
 
-/// Which items a page holds; see `protocol/pages/page.rs`.
+/// A request for one page of a table scan or range query.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct PageAsk {
     pub table: TableId,
     pub place: Place,
-    /// The last partition that the page covers.
+    /// The last partition to scan, inclusive.
     pub last: Partition,
-    /// The wanted keys of each partition.
+    /// The key range to scan in each partition.
     pub range: KeyRange,
-    /// Only items in these buckets of the partition's trees; none: all items.
+    /// Restricts the scan to these Merkle buckets; `None` scans all.
     pub buckets: Option<Buckets>,
-    /// Whether the page goes through each partition from its end.
+    /// Whether to scan each partition in descending key order.
     pub reverse: bool,
-    /// How many items it holds at most, at least 1.
+    /// Maximum number of items on the page; at least 1.
     pub limit: u32,
-    /// Whether the page shows siblings as they are, without folding them.
+    /// Whether to return siblings without merging them.
     pub raw: bool,
-    /// Whether the hashes of states are enough; in eventual tables this requires `raw`.
+    /// Whether to return only state hashes. Requires `raw` in eventual tables.
     pub brief: bool,
-    /// Whether the page also has deleted and expired items; this requires `raw`.
+    /// Whether to include deleted and expired items. Requires `raw`.
     pub deleted: bool,
-    /// How many of a partition's owners must answer, 1..=n.
+    /// Read quorum per partition, in `1..=n`.
     pub r: u32,
-    /// Whether stand-ins are left out.
+    /// Whether to exclude fallback nodes.
     pub strict: bool,
-    /// Whether the requests of clients go before this page.
+    /// Whether the scan has lower priority than client requests.
     pub background: bool,
     pub timeout_ms: u64,
 }
 
-/// A page of items.
+/// One page of scan results.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Page {
     pub items: Vec<PageItem>,
-    /// The place from which the next page goes on; none when nothing follows.
+    /// The start of the next page; `None` if the scan is complete.
     pub next: Option<Place>,
-    /// How many rows the page went through, deleted items included.
+    /// Number of rows scanned, including tombstones.
     pub rows: u64,
-    /// The last node that was read for the page.
+    /// The last node that the page was read from.
     pub from: Option<NodeId>,
 }
 
-/// An item on a page.
+/// An item in a scan or change feed page.
 #[derive(Clone, PartialEq, Debug)]
 pub struct PageItem {
     pub key: ItemKey,
-    /// When the latest of its versions was written, in microseconds since the Unix epoch.
+    /// Timestamp of the item's latest write, in microseconds since the Unix epoch.
     pub written_at_us: u64,
     pub state: StateHash,
-    /// What a read would have answered; without siblings where the hash of the state was enough.
+    /// The response that a GET would return. Has no siblings in a hash-only scan.
     pub response: Response,
-    /// Whether the item is gone because it expired.
+    /// Whether the item has expired.
     pub expired: bool,
 }
 
-/// The file in which a hint lies, and its place there. A hint that is written again gets another
-/// id, so deleting a hint never deletes a later one.
+/// Identifies a hint by store file and sequence number. Rewriting a hint assigns a new id, so
+/// deleting a delivered hint never removes a newer one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct HintId {
     pub file: u32,
     pub sequence: i64,
 }
 
-/// A hint as the store returns it: this node holds the item for another node.
+/// A stored hint: an item that this node must hand off to another node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hint {
     pub id: HintId,
     pub partition: Partition,
     pub key: ItemKey,
-    /// The item's present row; none when the row is gone, so that the hint has no purpose any more.
+    /// The item's current row; `None` if it was removed, which makes the hint obsolete.
     pub row: Option<Row>,
 }
 
-/// What a machine asks of the store.
+/// A request from the state machine to the local store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreRequest {
     /// Reads one row.
     Read { partition: Partition, key: ItemKey },
-    /// Changes one row by [`super::replica::apply`]. If the change took effect (`Written`,
-    /// `Synced`, `Replaced`), the same transaction notes the hints: this node also holds the item
-    /// for these nodes.
+    /// Applies a mutation with [`super::replica::apply`]. If it succeeds, the same transaction
+    /// stores a hint for each node in `hints`.
     Update { partition: Partition, key: ItemKey, mutation: Mutation, hints: Vec<NodeId> },
-    /// Notes hints for an item that is stored already.
+    /// Stores hints for an existing item.
     AddHints { partition: Partition, key: ItemKey, hints: Vec<NodeId> },
-    /// Up to `limit` hints for the node, oldest first, with their rows.
+    /// Reads up to `limit` hints for `target`, oldest first, with their rows.
     Hints { target: NodeId, limit: usize },
-    /// Forgets delivered hints, all of one file ([`HintId::file`]): the store does what concerns
-    /// one file in one transaction, and answers it in its turn.
+    /// Deletes delivered hints. All must be in one store file ([`HintId::file`]), so that the
+    /// request is a single ordered transaction.
     ///
-    /// A node that is no owner of the item gives a hash. Then the hint goes only if the row's state
-    /// still has this hash; otherwise it stays, and the item's present state is delivered again.
-    /// With the item's last hint the row goes, too: a stand-in that has handed over everything
-    /// keeps nothing.
+    /// A fallback node passes the state hash that it delivered. The hint is then deleted only if
+    /// the row is unchanged, and otherwise stays for redelivery. Deleting the item's last hint also
+    /// deletes the fallback's row.
     DropHints { hints: Vec<(HintId, Partition, ItemKey, Option<StateHash>)> },
-    /// How many hints are held for each node.
+    /// Counts the stored hints per target node.
     CountHints,
-    /// Writes a named record of the node itself (membership, catalog, layout).
+    /// Writes a named node metadata record, such as the membership record.
     PutMeta { name: &'static str, bytes: Bytes },
-    /// The leaves of a partition, made from its rows: up to `limit` of them after this key, in the
-    /// order of keys. This takes its turn among the changes: it covers every change of the
-    /// partition that was answered before, and none that is answered later. The store reads every
-    /// row whole, so that damage shows. Large rows make for fewer leaves, but there is at least one
-    /// unless the end is reached.
+    /// Scans up to `limit` rows after the key `after`, and returns their Merkle leaves in key
+    /// order.
+    ///
+    /// Ordered with writes: the result reflects exactly the partition's previously completed
+    /// writes. Rows are read in full to detect corruption. Large rows reduce the batch, but it is
+    /// empty only at the end.
     Derive { partition: Partition, after: Option<ItemKey>, limit: usize },
-    /// The leaves that lie in these buckets of the partition's trees, of which there are `width`
-    /// (see `merkle.rs`), in the order of keys; damaged rows are left out. There are at most
-    /// `limit` of them. When there are more, asking again returns the same ones, so the limit only
-    /// guards memory and should never be reached. The store goes through all keys of the partition:
-    /// for 4,096 items that takes some 3 ms of a processor, for 400,000 some 300 ms, and three
-    /// times that in a debug build.
+    /// Returns the Merkle leaves in these buckets of a tree with `width` buckets, in key order,
+    /// skipping corrupt rows.
+    ///
+    /// There is no pagination, so `limit` only bounds memory and should not be reached. The store
+    /// scans all keys of the partition, which takes about 3 ms of CPU time for 4,096 items and 300
+    /// ms for 400,000, or three times that in a debug build.
     Leaves { partition: Partition, buckets: Vec<u32>, width: u32, limit: usize },
-    /// Reads those of these rows that exist and are sound, until they exceed `max_bytes` of values.
+    /// Reads these rows, skipping missing and corrupt ones, until their values exceed `max_bytes`.
     ReadMany { partition: Partition, keys: Vec<ItemKey>, max_bytes: usize },
-    /// Rows of a partition, in the order of keys.
+    /// Scans the rows of a partition in key order.
     Scan { partition: Partition, scan: Scan },
-    /// Forgets rows whose state still has this hash: strays that their owners hold, and reaped
-    /// tombstones. With `hints`, also forgets all hints that name these items, if the row went or
-    /// did not exist.
+    /// Deletes rows whose state hash still matches, after a handoff or for tombstone GC. If `hints`
+    /// is set, also deletes the hints of rows that were deleted or absent.
     Forget { partition: Partition, items: Vec<(ItemKey, StateHash)>, hints: bool },
-    /// Forgets these rows if they cannot be read, and all hints that name them. Every owner was
-    /// asked before, and what they had is stored.
+    /// Deletes these rows and their hints if they are still corrupt. Used after repair from all
+    /// primaries has been tried.
     ForgetDamaged { partition: Partition, keys: Vec<ItemKey> },
-    /// Counts the hints that name an item of this partition. This takes its turn among the changes.
+    /// Counts the hints for items in this partition. Ordered with writes.
     CountHintsOf { partition: Partition },
-    /// Reads only the hash of one row's state, for a coordinator that does not need the value. The
-    /// store verifies the row's checksum all the same.
+    /// Reads only a row's state hash, for a digest read. Still verifies the row's checksum.
     ReadState { partition: Partition, key: ItemKey },
-    /// Keeps the changes of these tables from this request on, and forgets old ones, a few at a
-    /// time. Every change that is submitted later is kept by the same commit as its row.
+    /// Sets which tables have a change log, and prunes a batch of old entries. Later changes are
+    /// logged in the same commit as their row.
     KeepChanges(Retention),
-    /// What changed in these partitions of a table after a place, in the order of the store's logs.
+    /// Reads the change log of some partitions of a table, starting after a position.
     Changes {
         ask: changes::Ask,
-        /// The table's class. Owners agree about all tables of one class together.
+        /// The table's replication factor. Sync points are shared by all tables with the same one.
         class: Class,
-        /// The answer ends after this many bytes of values, but not before the first item.
+        /// Limit on the total value size. At least one item is returned if there is any.
         max_bytes: usize,
     },
-    /// Notes how far another store's log had come when both stores held the same.
+    /// Records a peer's change log positions at which its replicas equalled the local ones.
     NoteAgreed {
-        /// The other log.
+        /// The id of the peer's change log.
         log: u64,
-        /// The store keeps the last few of the notes of one period.
+        /// The time bucket. The store keeps only the last few sync points per period.
         period: u64,
         agreed: Vec<Agreed>,
     },
-    /// Reads one row for an attempt of a write. If the item has seen the write's key before, the
-    /// context in the answer names it, even if it is one of the [older](super::older) keys. If it
-    /// has not, and with `brief`, the store reads only the hash of the state.
+    /// Reads a row to detect a retry. If the idempotency key was used before, the returned context
+    /// includes it, even if it was [evicted](super::evicted_keys). Otherwise `hash_only` returns
+    /// only the state hash.
     Recall { partition: Partition, key: ItemKey, once: Once, brief: bool },
-    /// Forgets expired [older keys](super::older), a few at a time, and answers how many files hold
-    /// more of them. With `turn`, the next period begins for which keys are kept.
+    /// Deletes a batch of expired [evicted idempotency keys](super::evicted_keys), and returns the
+    /// number of store files that have more. `starts_period` begins the next retention period.
     AgeKeys { turn: bool },
-    /// Reads or changes what the node keeps for strict tables.
+    /// Reads or writes the Raft state and items of strict tables.
     Strict(StrictRequest),
 }
 
-/// What the store answers.
+/// The store's response to a successful request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StoreReply {
-    /// The row, and the hash of its state: stores keep it with the row.
+    /// The row and its stored state hash, or `None` if there is no row.
     Row(Option<(Row, StateHash)>),
-    /// What became of the change, and how the row's leaf changed. The leaf's change is none when
-    /// the leaf is the same; the row itself may differ in its memory of minting.
+    /// The mutation's outcome and the resulting Merkle leaf change. The latter is `None` if the
+    /// state hash is unchanged, even if the last minted dot changed.
     Updated(Outcome, Option<LeafChange>),
     Hints(Vec<Hint>),
     HintCounts(Vec<(NodeId, u64)>),
-    /// A number of hints or files.
+    /// A count of hints or store files.
     Count(u64),
-    /// Leaves, in the order of keys. `done` when no more follow.
+    /// Merkle leaves in key order. `done` is true if there are no more.
     Leaves {
         leaves: Vec<Leaf>,
         done: bool,
     },
-    /// Rows, in the order of keys or as they were asked for. `done` when no more
-    /// follow.
+    /// Rows in key order or request order. `done` is true if there are no more.
     Rows {
         rows: Vec<(ItemKey, SiblingSet)>,
         done: bool,
     },
-    /// The rows of a gapless scan.
+    /// A contiguous batch of scanned rows.
     Stretch(scan::Rows),
-    /// The store has done what was asked, and these rows went.
+    /// The Merkle leaf changes for the rows that were deleted.
     Dropped(Vec<LeafChange>),
     Done,
-    /// The hash of a row's state; none when there is no row.
+    /// A row's state hash, or `None` if there is no row.
     State(Option<StateHash>),
-    /// How far the log had come: what the store answered before covers all changes up to there.
+    /// The current change log position. Earlier replies cover all changes up to it.
     Kept(Reached),
-    /// Changes; none when the store does not keep what follows the place, or never did.
+    /// A batch of changes, or `None` if the changes after the requested position are not retained.
     Changes(Option<changes::Stretch>),
-    /// To a request for strict tables.
+    /// The reply to a strict table request.
     Strict(StrictReply),
 }
 
 /// The result of a request to the store.
 pub type Stored = Result<StoreReply, StoreError>;
 
-/// A row as the Merkle trees see it.
+/// The metadata of one row in a Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Leaf {
     pub key: ItemKey,
-    /// The hash of its state; none when the row is damaged.
+    /// The row's state hash; `None` if the row is corrupt.
     pub hash: Option<StateHash>,
-    /// For an item of which only tombstones are left: when the latest of them was written, in
-    /// microseconds since the Unix epoch.
+    /// If the item has only tombstones, its deletion time in microseconds since the Unix epoch.
     pub deleted_us: Option<u64>,
-    /// When the item ends by itself.
+    /// The item's expiry times.
     pub ends: super::expiry::Ends,
 }
 
-/// How a change altered a row's leaf. The changes of one item, added up in any order, lead from its
-/// first hash to its last.
+/// A change to a row's state hash, for updating the Merkle tree. The changes of an item can be
+/// applied in any order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct LeafChange {
     pub partition: Partition,
     pub key: ItemKey,
-    /// None when there was no row, or none that could be read.
+    /// The old state hash; `None` if the row was absent or corrupt.
     pub before: Option<StateHash>,
-    /// None when the row went.
+    /// The new state hash; `None` if the row was deleted.
     pub after: Option<StateHash>,
-    /// Whether a damaged row was replaced, so that what the trees knew of it before is void.
+    /// Whether a corrupt row was replaced, which invalidates its previous Merkle leaf.
     pub mended: bool,
-    /// The change's place in the log, if the table's changes are kept.
+    /// The change log entry, if the table has a change feed.
     pub logged: Option<Logged>,
 }
 
-/// Why the store could not answer. The machine must never take this for "absent".
+/// A failed store request. Must never be treated as an absent row.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum StoreError {
     #[error("the store's queue is full; try again shortly")]
@@ -419,10 +410,11 @@ pub enum StoreError {
 }
 
 impl StoreError {
-    /// The error for a row that exists and cannot be read.
+    /// Returns the error for a row that exists but cannot be decoded.
     pub fn unreadable(key: &ItemKey, damage: &Damage) -> Self {
         let text = format!("{key:?}: {damage}");
-        // A row that a newer release wrote is sound, and must not be replaced.
+        // A row from a newer release is intact. Reporting it as corrupt would let repair overwrite
+        // it.
         if damage.is_newer() { StoreError::Io(text) } else { StoreError::Corrupt(text) }
     }
 }

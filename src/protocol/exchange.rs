@@ -1,25 +1,24 @@
-//! Exchange: two replicas of a partition find out where they differ and sync that, both ways
-//! (Dynamo, section 4.7; Cassandra calls it repair, Riak active anti-entropy).
+//! Anti-entropy: two replicas compare Merkle trees and sync the differing rows in both directions
+//! (Dynamo, section 4.7).
 //!
 //! ```text
-//! a ── Roots: of every partition that both own ──────▶ b   one message a round
-//! a ◀─ which of them differ ────────────────────────── b
-//! a ── Branches: sums below the nodes that differ ───▶ b   once a level
-//! a ◀─ which of those differ ───────────────────────── b
-//! a ── Compare: keys and hashes in those buckets ────▶ b
-//! a ◀─ rows that a lacks or has otherwise; what b wants b
-//! a ── Give: those ──────────────────────────────────▶ b
+//! a ── CompareRoots: all shared partitions ──────────────▶ b   once per round
+//! a ◀─ the roots that differ ───────────────────────────── b
+//! a ── CompareBranches: child hashes of differing nodes ─▶ b   once per level
+//! a ◀─ the children that differ ────────────────────────── b
+//! a ── CompareLeaves: keys and hashes in those buckets ──▶ b
+//! a ◀─ the rows that a needs, and the keys that b needs ── b
+//! a ── PushRows: the rows that b needs ──────────────────▶ b
 //! ```
 //!
-//! A replica that has far fewer items than the peer skips the descent and asks for the rows in the
-//! order of their keys (`Pull`); the descent that follows finds what the pull left out. The same
-//! session fills a node that joins or was wiped.
+//! A replica with far fewer items than its peer first pulls all rows in key order (`PullRows`), and
+//! then descends the tree to find any remaining differences. The same sessions rebuild a new or
+//! wiped node.
 //!
-//! Promises: a session that ends complete has fetched everything that the peer held when it began,
-//! and has given the peer what it lacked; partitions that agree cost only the comparison of sums; a
-//! session asks one thing at a time, moves a bounded number of bytes at once, rests between, and
-//! ends when an answer is overdue. It keeps no state beyond its end: the next session finds what is
-//! left.
+//! Guarantees: after a complete session, each side has everything that the other had at the start.
+//! Equal partitions cost only a root comparison. A session has one bounded request in flight, is
+//! rate limited, and fails on a timeout. No state outlives a session; the next one finds the
+//! remaining differences.
 
 mod session;
 use serde::{Deserialize, Serialize};
@@ -36,23 +35,23 @@ use super::trees::{Class, Trees};
 use crate::format;
 pub use session::{Action, Session};
 
-/// How many nodes of a tree one message compares: 64 times 16 sums are 16 KiB.
+/// Maximum Merkle tree nodes per message. 64 nodes with 16 child hashes each take 16 KiB.
 pub const MAX_BRANCHES: usize = 64;
-/// How many buckets one message compares.
+/// Maximum Merkle buckets compared per message.
 pub const MAX_BUCKETS: usize = 256;
-/// How many leaves one message compares: some 25 KB with ordinary keys, 2.6 MB with the longest.
+/// Maximum Merkle leaves per message: about 25 KB with typical keys, and 2.6 MB with the longest.
 pub const MAX_LEAVES: usize = 512;
-/// About how many bytes of values travel in one message. The last row may exceed it.
+/// Soft limit on value bytes per message. The last row may exceed it.
 pub const MAX_BATCH_BYTES: usize = 1 << 20;
-/// How many rows travel in one message.
+/// Maximum rows per message.
 pub const MAX_BATCH_ROWS: usize = 512;
-/// About how many bytes a session moves in a second; `MAX_SESSIONS` says how many sessions there
-/// are. Together they fill a network of 256 Mbit/s and leave most of a disk to clients.
+/// Approximate bandwidth limit of one session. `MAX_SESSIONS` sessions together use 256 Mbit/s, and
+/// leave most disk bandwidth to clients.
 pub const BYTES_PER_SECOND: u64 = 8 << 20;
-/// How long an answer may take before the session counts as failed.
+/// Time after which a missing response fails the session.
 pub const ANSWER_TIMEOUT_MS: u64 = 10_000;
 
-/// A partition and class in which this node's tree differs from a peer's.
+/// A peer and the Merkle tree (partition and replication factor) to sync with it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Difference {
     pub peer: NodeId,
@@ -61,7 +60,7 @@ pub struct Difference {
 }
 
 impl Difference {
-    /// The difference from this peer in this partition and class.
+    /// Creates the target for syncing one Merkle tree with `peer`.
     pub fn new(peer: NodeId, partition: Partition, class: Class) -> Self {
         Difference { peer, partition, class }
     }
@@ -75,16 +74,15 @@ pub struct Root {
     pub sum: Sum,
 }
 
-/// How far a node's log of changes had come when its trees were compared; see
-/// [`changes`](super::changes).
+/// A node's change log positions at the time of a root comparison; see [`changes`](super::changes).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogReached {
     pub log: u64,
-    /// The number of the last change in each partition, in the order of the roots.
+    /// The last sequence number of each partition, in the same order as the roots.
     pub sequences: Vec<u64>,
 }
 
-/// The result of comparing a root with the receiver's own.
+/// The result of comparing a peer's Merkle root with the local one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum RootVerdict {
     Same,
@@ -96,27 +94,26 @@ pub enum RootVerdict {
     Unknown,
 }
 
-/// What owners ask one another to keep or make their copies alike.
+/// A peer request for anti-entropy, handoff of misplaced rows, tombstone GC or expiry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Ask {
-    /// Sent to a peer once a round: which of these trees differ from the receiver's? All have this
-    /// width.
+    /// Sent to a peer once per round to find the Merkle trees that differ. All trees have `width`
+    /// buckets.
     Roots {
         width: u32,
         roots: Vec<Root>,
-        /// How far the sender's log of changes has come in each tree, if it keeps one.
+        /// The sender's change log position for each tree, if it has a change log.
         #[serde(
             skip_serializing_if = "format::before::<4, _>",
             deserialize_with = "format::since::<4, _, _>"
         )]
         reached: Option<LogReached>,
     },
-    /// Sent by a session that descends the trees: which children of these nodes differ? `nodes` are
-    /// places in this level, each with the sums of its children.
+    /// Sent by a session for each level that it descends. `nodes` has the index and child hashes of
+    /// each differing tree node.
     Branches { partition: Partition, class: Class, level: u32, nodes: Vec<(u32, Vec<Sum>)> },
-    /// Sent by a session at the end of its descent. `leaves` are all items that the sender holds in
-    /// these buckets: which of them does the receiver hold otherwise, or lack, and which others
-    /// does it have?
+    /// Sent by a session that has reached the buckets. `leaves` lists all of the sender's items in
+    /// them, for the receiver to diff against its own.
     Compare {
         partition: Partition,
         class: Class,
@@ -124,18 +121,17 @@ pub enum Ask {
         buckets: Vec<u32>,
         leaves: Vec<(ItemKey, StateHash)>,
     },
-    /// Sent by a session of a node that lacks most of a partition: the rows after this key, in
+    /// Sent by a replica that is missing most of a partition, to fetch the rows after this key in
     /// order.
     Pull { partition: Partition, class: Class, after: Option<ItemKey> },
-    /// Sent by a session: rows that the receiver wants. It syncs them into its store durably.
+    /// Sent with the rows that the receiver needs. The receiver merges them durably before it
+    /// responds.
     Give { partition: Partition, rows: Vec<(ItemKey, SiblingSet)> },
-    /// Sent before a node drops strays, which are items that it does not own: which of these states
-    /// does the receiver, an owner, not hold exactly so?
+    /// Sent to a primary before the sender deletes misplaced rows, to find the items that the
+    /// primary does not have with the same state hash.
     Holds { partition: Partition, items: Vec<(ItemKey, StateHash)> },
-    /// Sent by the node that wants to reap tombstones: does the receiver have anything that could
-    /// bring back what these tombstones deleted? `layout` is the version of the sender's layout,
-    /// and `aged_ms` says how long ago the sender's first ballot about them was, 0 in the first
-    /// one.
+    /// Sent by the tombstone GC coordinator to check that the receiver has nothing that could
+    /// resurrect these items. `since_first_vote_ms` is 0 in the first voting round.
     Vote {
         partition: Partition,
         class: Class,
@@ -143,14 +139,16 @@ pub enum Ask {
         aged_ms: u64,
         items: Vec<(ItemKey, StateHash)>,
     },
-    /// Sent after all ballots agreed: forget these tombstones where their state is still the same.
+    /// Sent after all GC votes have passed. The receiver purges the tombstones whose state hash
+    /// still matches.
     Reap { partition: Partition, items: Vec<(ItemKey, StateHash)> },
-    /// The rows of one table after this key, in order: with `singles` all of them, else only those
-    /// that have more than one version. The sender shows them and does not store them. Only nodes
-    /// of 0.1 ask this; later ones send [`scan::Ask`](super::scan::Ask).
+    /// Sent only by release 0.1 to scan a table for a client; later releases send
+    /// [`scan::ScanRequest`](super::scan::ScanRequest). Returns only rows with siblings unless
+    /// `include_single_version` is set.
     Survey { table: TableId, partition: Partition, after: Option<ItemKey>, singles: bool },
-    /// Sent by the owner that wants to remove expired items: which of these items does the receiver
-    /// hold exactly so, and have they ended by its own clock? The answer is a [`Answer::Vote`].
+    /// Sent by a primary before it removes expired items. The receiver responds with an
+    /// [`AntiEntropyResponse::Vote`] that lists the items with a matching state hash that have
+    /// expired by its own clock.
     Ended {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         partition: Partition,
@@ -158,50 +156,50 @@ pub enum Ask {
     },
 }
 
-/// The answers, in the order of the questions.
+/// The response to an [`AntiEntropyRequest`].
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Answer {
-    /// The verdict about each root, in the order of the question.
+    /// The comparison result for each root, in request order.
     Roots(Vec<RootVerdict>),
-    /// The children that differ, by their place in their level.
+    /// The indexes, within their tree level, of the children whose hashes differ.
     Branches(Vec<u32>),
-    /// The answer to a `Compare`.
+    /// The response to `CompareLeaves`.
     Compared {
-        /// The sender's leaves that the receiver wants, by their place in the question.
+        /// Indexes of the request's leaves whose rows the responder needs.
         wants: Vec<u32>,
-        /// The rows that the sender lacks or holds otherwise.
+        /// The rows that are missing or different on the requester.
         rows: Vec<(ItemKey, SiblingSet)>,
-        /// Whether more such rows exist than fit into the answer.
+        /// Whether some differing rows did not fit in the response.
         more: bool,
     },
-    /// The answer to a `Pull`.
+    /// The response to `PullRows`.
     Pulled {
         rows: Vec<(ItemKey, SiblingSet)>,
-        /// The key after which the next `Pull` goes on; none when these were the last rows.
+        /// The key after which to continue; `None` if these are the last rows.
         next: Option<ItemKey>,
     },
-    /// The rows are stored.
+    /// Acknowledges that the pushed rows are durable.
     Given,
-    /// The items that the receiver holds otherwise or not at all, by their place in the question.
+    /// The response to `FindMissing`: indexes of the items that are missing or different.
     Lacking(Vec<u32>),
-    /// The answer to a `Vote` or an `Ended`.
+    /// The response to `RequestGcVote` or `ConfirmExpired`.
     Vote {
-        /// Whether the receiver has nothing that could bring an item back.
+        /// Whether the responder has nothing that could resurrect the items.
         clean: bool,
-        /// From an owner: the items that it holds exactly so, by their place in the question.
+        /// If the responder is a primary, indexes of the items whose state hash matches.
         same: Vec<u32>,
     },
-    /// The tombstones are forgotten.
+    /// Acknowledges that the tombstones were purged.
     Reaped,
-    /// The answer to a `Survey`.
+    /// The response to `LegacyScan`.
     Surveyed {
-        /// How many of the table's items the receiver went through.
+        /// Number of the table's items that were scanned.
         scanned: u64,
         rows: Vec<(ItemKey, SiblingSet)>,
-        /// The key after which the next `Survey` goes on; none when these were the last rows.
+        /// The key after which to continue; `None` if these are the last rows.
         next: Option<ItemKey>,
     },
-    /// The answer to `Roots` in place of [`Answer::Roots`], where both nodes keep a log of changes.
+    /// Sent instead of [`AntiEntropyResponse::RootComparisons`] when both nodes have a change log.
     RootsReached {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         verdicts: Vec<RootVerdict>,
@@ -209,20 +207,20 @@ pub enum Answer {
     },
 }
 
-/// The part of a node that waits for the answer to an [`Ask`].
+/// The local component that waits for the response to an [`AntiEntropyRequest`].
 #[derive(Clone, Debug)]
 pub(super) enum Asker {
-    /// The rounds, which compare the roots of trees.
+    /// The periodic comparison of Merkle roots.
     Roots,
-    /// An exchange session.
+    /// An anti-entropy session.
     Session(SessionId),
-    /// A step of the sweep of strays.
+    /// A step in handing off misplaced rows.
     Sweep(u64),
-    /// A ballot about tombstones.
+    /// A tombstone GC voting round.
     Ballot(u64),
     /// A batch of expired items that are being removed.
     Expiring(u64),
-    /// A comparison of the sums of a partition.
+    /// A comparison of bucket hashes for an incremental backup.
     Sums(u64),
 }
 
@@ -306,17 +304,17 @@ impl Inquiry for Ask {
     }
 }
 
-/// An answer, or the reason why there is none.
+/// An anti-entropy response, or the peer's rejection.
 pub type Answered = Result<Answer, Refusal>;
 
-/// About how many bytes these rows take.
+/// Estimates the total encoded size of the rows.
 pub fn bytes_of(rows: &[(ItemKey, SiblingSet)]) -> u64 {
     rows.iter().map(|(key, set)| bytes_of_row(key, set)).sum()
 }
 
-/// About how many bytes this row takes.
+/// Estimates the encoded size of a row.
 pub fn bytes_of_row(key: &ItemKey, set: &SiblingSet) -> u64 {
-    /// The dots, contexts and lengths of a row.
+    /// Allowance for a row's dots, context and length prefixes.
     const OVERHEAD_BYTES: u64 = 128;
     let values = set
         .siblings()
@@ -324,8 +322,8 @@ pub fn bytes_of_row(key: &ItemKey, set: &SiblingSet) -> u64 {
     key.as_bytes().len() as u64 + OVERHEAD_BYTES + values.sum::<u64>()
 }
 
-/// Compares the nodes of a peer's tree with this node's: the children whose sums differ. None when
-/// this node has not built its tree.
+/// Returns the indexes of the children of `nodes` whose hashes differ from the local Merkle tree,
+/// or `None` if that tree is not built yet.
 pub fn differing_children(
     trees: &Trees,
     partition: Partition,
@@ -344,7 +342,7 @@ pub fn differing_children(
     Some(differing)
 }
 
-/// How far the two logs had come in the trees that are the same.
+/// Pairs the local and remote change log positions for each tree whose roots matched.
 pub fn agreed(
     roots: impl Iterator<Item = (Partition, Class)>,
     verdicts: &[RootVerdict],
@@ -363,9 +361,8 @@ pub fn agreed(
     .collect()
 }
 
-/// Compares the leaves of some buckets, both lists in the order of keys. Returns the leaves of the
-/// peer that this node wants, by their place, and the keys of this node's rows that the peer should
-/// get.
+/// Diffs two lists of leaves that are sorted by key. Returns the indexes of the remote leaves to
+/// fetch, and the keys of the local rows to send.
 pub fn compare(
     mine: &[(ItemKey, StateHash)],
     theirs: &[(ItemKey, StateHash)],

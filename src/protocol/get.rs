@@ -1,31 +1,31 @@
-//! Coordinating a read, as a machine: which nodes to ask, when enough is known, and what to repair
-//! (Dynamo, section 4.5; the shape is that of `riak_kv_get_core`).
+//! The state machine of a quorum read (Dynamo, section 4.5; modelled on `riak_kv_get_core`).
 //!
-//! The coordinator asks the first N reachable nodes of the preference list: one for the whole
-//! state, the others for the hash of theirs. It answers once R of them are known to hold what it
-//! joined. Then it waits for the rest, so that it can send the join to every owner that differs.
-//! Promises: the answer is the join of at least R replicas; a failed read never counts as "absent";
-//! a stand-in that holds nothing does not count; replicas that agree cause no write.
+//! The coordinator queries the first N reachable nodes of the preference list: one for the full
+//! state, and the others for a hash (digest reads). It responds once the joined state includes R
+//! replicas. It then waits for the remaining responses, and read-repairs every primary that
+//! differs.
+//!
+//! Guarantees: the result is the join of at least R replicas. A failed read never counts as an
+//! absent item, and neither does an empty fallback. Replicas that agree cause no writes.
 
 use super::id::NodeId;
 use super::message::ReadAnswer;
 use super::sabotage::{Variant, broken};
 use super::siblings::{SiblingSet, StateHash};
 
-/// What the coordinator knows of one node of the preference list.
+/// The progress of a quorum read on one replica.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Known {
-    /// The node has not been asked yet.
     Nothing,
-    /// The node was asked for its hash, or for its whole state.
+    /// A request for the hash or the full state is in flight.
     Asked { hash_only: bool },
-    /// It holds a state with this hash.
+    /// The replica returned this state hash.
     Hash(StateHash),
-    /// It holds a state with this hash, and that state is in the join.
+    /// The replica returned its full state, which has this hash and has been joined.
     Joined(StateHash),
-    /// The coordinator did not know its hash, and has asked it for its whole state.
+    /// The replica's hash matched no joined state, so its full state was requested.
     AskedAgain(StateHash),
-    /// A stand-in that does not hold the item.
+    /// The node is a fallback that does not have the item.
     Empty,
     /// The node could not be reached, or could not read its store.
     Failed,
@@ -34,41 +34,40 @@ enum Known {
 struct Replica {
     node: NodeId,
     primary: bool,
-    /// Whether it seemed up when the read began.
+    /// Whether the failure detector considered the node up when the read started.
     up: bool,
     known: Known,
 }
 
-/// What the coordinator does next.
+/// An action that the coordinator of a quorum read must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GetAction {
-    /// Ask a node for its state, or only for its hash.
+    /// Request a replica's state, or only its hash.
     Ask { node: NodeId, hash_only: bool },
-    /// Enough is known: this is the item, and the hash of its state.
+    /// The quorum is met: respond with this state and its hash.
     Answer { set: SiblingSet, hash: StateHash },
-    /// R replicas cannot be read; only `got` could.
+    /// Fail the read, because fewer than R replicas responded.
     Unmet { got: u32 },
-    /// Send the join to an owner that differs.
+    /// Read repair: send the joined state to a stale primary.
     Repair { node: NodeId, set: SiblingSet },
 }
 
-/// A read in progress.
+/// The coordinator's state for one quorum read.
 pub struct Get {
     replicas: Vec<Replica>,
     r: usize,
     n: usize,
     joined: SiblingSet,
-    /// The hash of the join. It is kept because hashing a state costs more than joining two that
-    /// are equal. It has no meaning while the join is empty.
+    /// Cached hash of `joined`, since hashing costs more than joining equal states. Undefined while
+    /// `joined` is empty.
     joined_hash: StateHash,
     answered: bool,
     finished: bool,
 }
 
 impl Get {
-    /// Begins a read of an item with this preference list, whose first `n` nodes are the owners.
-    /// `me` is asked for the state before others, because that costs no message; `is_up` is the
-    /// coordinator's opinion.
+    /// Starts a read. The first `n` nodes of `preference` are the primaries. The full state is read
+    /// locally if possible, which saves a transfer. `is_up` queries the failure detector.
     pub fn new(
         preference: &[NodeId],
         n: usize,
@@ -90,8 +89,7 @@ impl Get {
             .collect();
         let live = replicas.iter().filter(|replica| replica.up).count();
         if live < replicas.len() {
-            // The nodes that seem down are asked last, but they are asked: opinions may be out of
-            // date.
+            // Try nodes that seem down last, but do try them: the failure detector may be stale.
             replicas.sort_by_key(|replica| !replica.up);
         }
         let mut get = Get {
@@ -109,7 +107,7 @@ impl Get {
         for place in 0..ask {
             get.ask(place, place != first, &mut actions);
         }
-        // If enough nodes are asked, nothing follows before one of them answers.
+        // With fewer than R candidates, the read may already have failed.
         if ask < r {
             get.advance(&mut actions);
         }
@@ -125,12 +123,12 @@ impl Get {
         actions.push(GetAction::Ask { node: replica.node, hash_only });
     }
 
-    /// Whether this read is over.
+    /// Returns whether the read, including read repair, is finished.
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// A node answered.
+    /// Handles a replica's response.
     pub fn on_answer(&mut self, node: NodeId, answer: ReadAnswer) -> Vec<GetAction> {
         let hash = match &answer {
             ReadAnswer::State(set) => set.hash(),
@@ -139,8 +137,8 @@ impl Get {
         self.on_hashed_answer(node, answer, hash)
     }
 
-    /// A node answered, and the hash of its answer is known: the coordinator's own store keeps it
-    /// with the row.
+    /// Handles a response whose state hash is already known, as it is for a row from the local
+    /// store.
     pub fn on_hashed_answer(
         &mut self,
         node: NodeId,
@@ -156,7 +154,7 @@ impl Get {
             return actions;
         };
         match (answer, replica.known) {
-            // A repeated or late answer to a question that is settled.
+            // Ignore duplicate and late responses.
             (_, Known::Nothing | Known::Joined(_) | Known::Empty)
             | (ReadAnswer::Hash { .. }, Known::Hash(_) | Known::AskedAgain(_)) => return actions,
             (ReadAnswer::State(set), _)
@@ -184,7 +182,7 @@ impl Get {
         actions
     }
 
-    /// A node could not be reached, or could not read.
+    /// Handles a replica that is unreachable or failed to read.
     pub fn on_failure(&mut self, node: NodeId) -> Vec<GetAction> {
         let mut actions = Vec::new();
         if let Some(replica) = self.replicas.iter_mut().find(|replica| replica.node == node)
@@ -196,7 +194,8 @@ impl Get {
         actions
     }
 
-    /// A node is slow: the coordinator asks one more, and asks for a state again if none arrived.
+    /// Hedges a slow read: queries one more node and, if no full state has arrived, requests it
+    /// from a replica that returned a hash.
     pub fn on_hedge(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
         if self.answered || self.finished {
@@ -214,7 +213,8 @@ impl Get {
         actions
     }
 
-    /// The client's time is over, or the time for repair is.
+    /// Fails all outstanding replica reads at the deadline, and repairs the replicas known to be
+    /// stale.
     pub fn on_timeout(&mut self) -> Vec<GetAction> {
         let mut actions = Vec::new();
         for replica in &mut self.replicas {
@@ -234,12 +234,12 @@ impl Get {
         self.replicas.iter().position(|replica| replica.known == Known::Nothing)
     }
 
-    /// Whether a state with this hash is in the join.
+    /// Returns whether a state with this hash has been joined.
     fn has_joined(&self, hash: StateHash) -> bool {
         self.replicas.iter().any(|replica| replica.known == Known::Joined(hash))
     }
 
-    /// How many replicas are known to hold no more than the join.
+    /// Returns the number of replicas whose state is included in the join.
     fn counted(&self) -> usize {
         let counts = |replica: &&Replica| match replica.known {
             Known::Joined(_) => true,
@@ -256,9 +256,9 @@ impl Get {
         self.replicas.iter().filter(open).count()
     }
 
-    /// How many replicas have answered with a hash that no state in hand has. Once the expected
-    /// state arrives, each of them counts or is asked for its own state. Hashes come from memory,
-    /// so they often arrive first.
+    /// Returns the number of replicas whose hash matches no joined state yet. Hashes often arrive
+    /// before the full state; once it arrives, each of these replicas either counts or is read in
+    /// full.
     fn waiting(&self) -> usize {
         let waits = |replica: &&Replica| match replica.known {
             Known::Hash(hash) => !self.has_joined(hash) && !broken(Variant::StrangeHashCounts),
@@ -276,8 +276,8 @@ impl Get {
         let state_coming = self.replicas.iter().any(|replica| {
             matches!(replica.known, Known::Asked { hash_only: false } | Known::AskedAgain(_))
         });
-        // The coordinator asks for the state behind a hash that no joined state has. While no state
-        // is in hand at all, one is enough to begin with.
+        // On a digest mismatch, fetch that replica's full state. If there is no full state yet,
+        // fetch just one.
         if joined_any || !state_coming {
             for place in 0..self.replicas.len() {
                 if let Known::Hash(hash) = self.replicas[place].known
@@ -306,7 +306,7 @@ impl Get {
         }
     }
 
-    /// Asks further nodes while those asked cannot make up R.
+    /// Queries more nodes until R is attainable. Fails the read if none are left or in flight.
     fn widen(&mut self, actions: &mut Vec<GetAction>) {
         loop {
             if self.counted() + self.outstanding() + self.waiting() >= self.r {
@@ -377,7 +377,7 @@ mod tests {
         GetAction::Ask { node: NodeId(node), hash_only }
     }
 
-    /// Node 1 coordinates and is the first of three owners.
+    /// Starts a read coordinated by node 1, the first of three primaries.
     fn get(nodes: u64, r: usize, strict: bool, down: &[u64]) -> (Get, Vec<GetAction>) {
         let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
         Get::new(&preference, 3, r, strict, NodeId(1), |node| !down.contains(&node.0))
@@ -401,7 +401,7 @@ mod tests {
         assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(old.clone())), []);
         assert_eq!(get.on_answer(NodeId(2), hash(&new)), [ask(2, false)]);
         assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(new.clone())), [answer(&new)]);
-        // The last reply shows which nodes lag: both that hold the old state.
+        // The last response triggers read repair of both stale replicas.
         let repair = |node| GetAction::Repair { node: NodeId(node), set: new.clone() };
         assert_eq!(get.on_answer(NodeId(3), hash(&old)), [repair(1), repair(3)]);
     }
@@ -412,7 +412,7 @@ mod tests {
         let (mut get, _) = get(3, 2, false, &[]);
         assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
         assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
-        // The node that was asked for its state fails, so another one is asked for it.
+        // The full read fails, so the state is requested from another replica.
         assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
         assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
     }
@@ -424,8 +424,7 @@ mod tests {
         let nothing = SiblingSet::new();
         assert_eq!(get.on_answer(NodeId(1), ReadAnswer::State(nothing.clone())), []);
         assert_eq!(get.on_answer(NodeId(4), hash(&nothing)), []);
-        // Nor does a whole state that is empty count. Nodes that seem down are asked last, but they
-        // are asked.
+        // An empty full state does not count either, so the primaries that seem down are tried.
         let actions = get.on_answer(NodeId(5), ReadAnswer::State(nothing));
         assert_eq!(actions, [ask(2, false)]);
         assert_eq!(get.on_failure(NodeId(2)), [ask(3, false)]);
@@ -464,7 +463,7 @@ mod tests {
         assert_eq!(actions, [ask(1, false), ask(2, true), ask(3, true)]);
         assert_eq!(get.on_answer(NodeId(2), hash(&set)), []);
         assert_eq!(get.on_answer(NodeId(3), hash(&set)), []);
-        // Without that state the coordinator asks one of them for its own, and again no other node.
+        // When the full read fails, it is retried on a replica that sent a hash, not on a new node.
         assert_eq!(get.on_failure(NodeId(1)), [ask(2, false)]);
         assert_eq!(get.on_answer(NodeId(2), ReadAnswer::State(set.clone())), [answer(&set)]);
     }

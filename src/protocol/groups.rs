@@ -1,9 +1,9 @@
-//! The part of a node that takes part in strict tables: it hands what happens to the node's
-//! [`Groups`], and carries out what they ask for.
+//! Connects strict tables to the node: passes events to its Raft [`RaftGroups`] and executes their
+//! effects.
 //!
-//! Promises: a node that has no strict tables does nothing for them; each client is answered once; a
-//! first seed that may have lost its cluster with its disk helps to found no groups, since they would
-//! give away names a second time.
+//! Guarantees: a node without strict tables does no Raft work, and each client gets exactly one
+//! response. A first seed that may have lost its disk does not bootstrap Raft groups, since they
+//! could assign table names a second time.
 
 pub mod derivations;
 pub mod forms;
@@ -23,56 +23,56 @@ use super::strict::groups::{Effect as GroupEffect, Event, Groups, Message as Gro
 use super::strict::request::{Ask, Attempt, Name, Refusal, Request, Response};
 use super::strict::storage::{Kept, StrictReply};
 
-/// How often the groups get a tick while nothing is under way.
+/// Tick interval for the Raft groups while they are idle.
 const IDLE_TICK_MS: u64 = 100;
 
-/// What a client asks of an item in a strict table.
+/// A client request for an item in a strict table.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct StrictItem {
     pub partition: Partition,
     pub key: ItemKey,
     pub ask: Ask,
-    /// How the client names its write; if it does not, the node names it.
+    /// The client's request id for deduplication. The node generates one if this is `None`.
     pub attempt: Option<Attempt>,
-    /// How long the client waits.
+    /// Time remaining until the client's deadline.
     pub timeout_ms: u64,
 }
 
-/// A look at strict tables in the whole cluster.
+/// The result of starting a cluster-wide status query of the Raft groups.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StrictLook {
-    /// There are none.
+    /// The cluster has no strict tables.
     Nothing,
-    /// They cannot be used yet, for this reason.
+    /// Strict tables are not available yet, for this reason.
     NotReady(String),
-    /// The other nodes were asked: their answers count under this number.
+    /// The query was sent. Its result will be available under this id.
     Asked(u64),
 }
 
-/// This node's part in strict tables.
+/// The node component that drives the Raft groups of strict tables.
 #[derive(Default)]
 pub(super) struct Strict {
-    /// What the store had when the node started, until the groups take it.
+    /// The Raft state loaded at startup, held until the groups start.
     kept: Option<Kept>,
-    /// None while the node has nothing to do with strict tables.
+    /// `None` until the node needs Raft.
     groups: Option<Box<Groups>>,
-    /// Whether the groups began with what an earlier process had stored.
+    /// Whether the groups started from state that an earlier process persisted.
     is_inherited: bool,
-    /// Whether that has turned out to be an older copy. The node takes part in nothing from then on.
+    /// Whether the persisted Raft state turned out to be rolled back. The node then stops
+    /// participating in Raft.
     is_outdated: bool,
-    /// The nodes that the groups take to be away.
+    /// Peers that were reported to the Raft groups as down.
     away: BTreeSet<NodeId>,
-    /// The ring that the groups know, and whether this node was up then.
+    /// The ring last passed to the Raft groups, and whether this node's status was `Up` then.
     told: Option<(Arc<Ring>, bool)>,
     ticked_ms: u64,
-    /// How many clients wait.
     waiting: usize,
-    /// Empty between calls.
+    /// Reusable buffer; empty between calls.
     effects: Vec<GroupEffect>,
 }
 
 impl Strict {
-    /// Takes over what the store had when the node started.
+    /// Loads the persisted Raft state, and starts the groups if needed.
     pub fn keep(&mut self, io: &mut Io<'_>, kept: Kept) {
         let takes_part = kept.founding.is_some() || !kept.groups.is_empty();
         self.kept = Some(kept);
@@ -83,7 +83,8 @@ impl Strict {
         }
     }
 
-    /// The cluster's tables changed.
+    /// Starts the Raft groups when the first strict table appears, and updates their index and
+    /// history settings.
     pub fn on_tables(&mut self, io: &mut Io<'_>) {
         if self.groups.is_none() && io.cluster.membership.catalog().has_strict() {
             return self.begin(io);
@@ -91,7 +92,7 @@ impl Strict {
         self.tell_derivations(io);
     }
 
-    /// Tells the groups which tables have histories and indexes.
+    /// Passes the tables' index and history settings to the Raft groups.
     fn tell_derivations(&mut self, io: &mut Io<'_>) {
         let tables = io.cluster.tables().values();
         let all = tables.filter_map(|table| derivations::all(table).map(Arc::new));
@@ -101,8 +102,8 @@ impl Strict {
         }
     }
 
-    /// Peers remember deeds of this node that it does not. Its members may then have forgotten votes and
-    /// entries, so they fall silent, unless there are no other copies.
+    /// Stops participating in Raft if gossip shows that this node's disk was rolled back, since it
+    /// may have lost votes and log entries. A node that has the only replica continues.
     pub fn on_renewed(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let has_copies = membership.layout().is_some_and(|it| it.replicas() > 1);
@@ -113,12 +114,12 @@ impl Strict {
         }
     }
 
-    /// Whether the node has to start again without what its store has for strict tables.
+    /// Returns whether the node must discard its Raft state and restart.
     pub fn is_outdated(&self) -> bool {
         self.is_outdated
     }
 
-    /// The node begins to take part.
+    /// Starts the Raft groups, unless they are running or their stored state is outdated.
     fn begin(&mut self, io: &mut Io<'_>) {
         if self.groups.is_some() || self.is_outdated {
             return;
@@ -141,7 +142,7 @@ impl Strict {
         self.tell_ring(io);
     }
 
-    /// Tells the groups which nodes should hold which partitions, if that changed.
+    /// Passes the desired replica placement to the Raft groups, if it changed.
     fn tell_ring(&mut self, io: &mut Io<'_>) {
         let Some(ring) = io.cluster.ring() else {
             return;
@@ -162,7 +163,7 @@ impl Strict {
         let members = io.cluster.membership.members();
         let leaving = members.filter(|member| member.status == Status::Leaving);
         nodes.extend(leaving.map(|member| member.node));
-        // A member that gets no partition has clients all the same.
+        // Include this node even if it has no partitions, since it still serves clients.
         nodes.extend(is_up.then_some(io.me));
         let wanted = Event::Wanted {
             owners: owners.collect(),
@@ -171,7 +172,7 @@ impl Strict {
             is_first: io.cluster.membership.is_first_seed(),
         };
         self.step(io, wanted);
-        // The detector forgets a node that is removed, perhaps before it has missed it.
+        // Report removed nodes as down: the failure detector may drop them before it suspects them.
         let members = io.cluster.membership.members();
         let removed = members.filter(|member| member.status == Status::Removed);
         for node in removed.map(|member| member.node).collect::<Vec<_>>() {
@@ -179,13 +180,13 @@ impl Strict {
         }
     }
 
-    /// Hands an event to the groups, and carries out what they ask for.
+    /// Delivers an event to the Raft groups and executes their effects.
     fn step(&mut self, io: &mut Io<'_>, event: Event) {
         let Some(groups) = &mut self.groups else {
             return;
         };
         groups.step(io.now, event, &mut self.effects);
-        // What data types say at once.
+        // Module calls that failed immediately; their results are delivered after the loop.
         let mut made = Vec::new();
         let mut effects = std::mem::take(&mut self.effects);
         for effect in effects.drain(..) {
@@ -215,13 +216,14 @@ impl Strict {
         }
     }
 
-    /// A data type has carried out an operation.
+    /// Passes the result of a module's operation to the Raft groups.
     pub fn on_guest(&mut self, io: &mut Io<'_>, job: u64, reply: GuestReply) {
         let made = operations::made(reply);
         self.step(io, Event::Ran { job, made });
     }
 
-    /// Why this node does not help to found groups: its seeds may have some.
+    /// Returns why this node must not bootstrap Raft groups, or `None` if it may. Seeds that have
+    /// not responded might already have groups.
     fn doubt(&self, io: &Io<'_>) -> Option<String> {
         if self.groups.is_some() || broken(Variant::SeedsUnheard) {
             return None;
@@ -237,7 +239,7 @@ impl Strict {
         })
     }
 
-    /// A client asks something.
+    /// Passes a client request to the Raft groups, or rejects it if the node is not ready.
     pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: StrictItem) {
         let ready = io.cluster.readiness(io.now.monotonic_ms);
         let refusal = match ready {
@@ -266,11 +268,12 @@ impl Strict {
         self.step(io, event);
     }
 
-    /// Another node's groups say something.
+    /// Handles a message from a peer's Raft groups.
     pub fn on_message(&mut self, io: &mut Io<'_>, from: NodeId, message: GroupMessage) {
         let membership = &io.cluster.membership;
         let is_member = membership.is_fit() && membership.cluster().is_some();
-        // The groups of this very cluster end all doubt; those of an earlier one do not.
+        // A message from this cluster's bootstrapped groups makes it safe to start. One from an
+        // earlier cluster does not.
         let is_ours = || message.is_founded() && membership.member(from).is_some();
         if is_member && (self.doubt(io).is_none() || is_ours()) {
             self.begin(io);
@@ -278,12 +281,12 @@ impl Strict {
         }
     }
 
-    /// A message never left this node.
+    /// Notifies the Raft groups that a message was never sent.
     pub fn on_undelivered(&mut self, io: &mut Io<'_>, to: NodeId, message: GroupMessage) {
         self.step(io, Event::Undelivered { to, message });
     }
 
-    /// The store has done what the groups asked.
+    /// Passes a store result to the Raft groups.
     pub fn on_stored(&mut self, io: &mut Io<'_>, job: u64, reply: Stored) {
         let reply: Result<StrictReply, String> = match reply {
             Ok(StoreReply::Strict(reply)) => Ok(reply),
@@ -294,22 +297,22 @@ impl Strict {
         self.step(io, Event::Stored { job, reply });
     }
 
-    /// A peer seems to be away, or its connection broke.
+    /// Notifies the Raft groups that a peer is suspected or disconnected.
     pub fn on_away(&mut self, io: &mut Io<'_>, node: NodeId) {
-        // A connection of a copy of this node breaks under this node's name.
+        // Ignore this node's own id, which a disconnecting clone of it would report.
         if self.groups.is_some() && node != io.me && self.away.insert(node) {
             self.step(io, Event::Suspected { node });
         }
     }
 
-    /// Something came from a peer.
+    /// Clears the suspicion of a peer after receiving a message from it.
     pub fn on_heard(&mut self, io: &mut Io<'_>, node: NodeId) {
         if self.away.remove(&node) {
             self.step(io, Event::Back { node });
         }
     }
 
-    /// Time passed.
+    /// Ticks the Raft groups, at a lower rate while they are idle.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let Some(groups) = &self.groups else {
             return;
@@ -322,32 +325,32 @@ impl Strict {
         }
     }
 
-    /// The node has taken in all inputs that came at the same time.
+    /// Signals the end of an input batch, so that its reads share one ReadIndex round.
     pub fn pause(&mut self, io: &mut Io<'_>) {
         self.step(io, Event::Pause);
     }
 
-    /// Whether reads wait for [`Strict::pause`].
+    /// Returns whether any reads are waiting for [`StrictTables::flush_batch`].
     pub fn has_gathered(&self) -> bool {
         self.groups.as_deref().is_some_and(Groups::has_gathered)
     }
 
-    /// The node is about to stop.
+    /// Starts transferring Raft leadership to other nodes before shutdown.
     pub fn hand_over(&mut self, io: &mut Io<'_>) {
         self.step(io, Event::Stopping);
     }
 
-    /// Whether no group needs this node as its leader any more.
+    /// Returns whether no Raft group still needs this node as its leader.
     pub fn may_stop(&self) -> bool {
         self.groups.as_ref().is_none_or(|groups| groups.may_stop())
     }
 
-    /// Whether no group needs this node, so that it may leave the cluster.
+    /// Returns whether no Raft group still needs this node, so that it can be decommissioned.
     pub fn may_leave(&self) -> bool {
         self.groups.as_ref().is_none_or(|groups| groups.may_leave())
     }
 
-    /// Begins to look how strict tables are in the whole cluster.
+    /// Starts a cluster-wide status query of the Raft groups.
     pub fn look(&mut self, io: &mut Io<'_>) -> StrictLook {
         if !io.cluster.membership.catalog().has_strict() {
             return StrictLook::Nothing;
@@ -361,59 +364,61 @@ impl Strict {
         groups.map_or(StrictLook::Nothing, |groups| StrictLook::Asked(groups.last_look()))
     }
 
-    /// What a look found, once it is over.
+    /// Returns the under-replicated partitions that a status query found, or `None` while it is
+    /// running.
     pub fn seen(&self, look: u64) -> Option<&[Poor]> {
         self.groups.as_ref().and_then(|groups| groups.seen(look))
     }
 
-    /// Has the other nodes found anew what cannot go on without these, which are gone for good; with
-    /// none, gives that up.
+    /// Starts a forced reconfiguration of the groups that lost their quorum with the permanently
+    /// failed `lost_nodes`. `None` cancels it.
     pub fn recover(&mut self, io: &mut Io<'_>, lost: Option<Vec<NodeId>>) {
         self.step(io, Event::Recover { lost });
     }
 
-    /// The partitions that were founded anew; none while that is under way.
+    /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in
+    /// progress.
     pub fn recovered(&self) -> Option<Vec<Partition>> {
         let groups = self.groups.as_ref();
         groups.map_or(Some(Vec::new()), |groups| groups.recovered())
     }
 
-    /// Whether this node knows groups, so that strict items can be used.
+    /// Returns whether the Raft groups are bootstrapped and can accept requests.
     pub fn has_groups(&self) -> bool {
         let groups = self.groups.as_ref();
         groups.is_some_and(|groups| groups.not_ready().is_none())
     }
 
-    /// How many groups this node belongs to that nobody can use.
+    /// Returns the number of this node's Raft groups that have no leader.
     pub fn without_leader(&self) -> u64 {
         let groups = self.groups.as_ref();
         groups.map_or(0, |groups| groups.without_leader() as u64)
     }
 
-    /// How often a row was found that another member does not have as this node has it.
+    /// Returns the number of row mismatches found between this node and other replicas.
     pub fn rows_differing(&self) -> u64 {
         self.groups.as_deref().map_or(0, Groups::rows_differing)
     }
 
-    /// The node that leads a partition, as far as this one knows.
+    /// Returns the partition's Raft leader, or `None` if it is unknown.
     pub fn leader(&self, partition: Partition) -> Option<NodeId> {
         self.groups.as_ref()?.leader(partition)
     }
 
-    /// How many clients wait for an answer.
+    /// Returns the number of client requests that await a response.
     pub fn unanswered(&self) -> usize {
         self.waiting
     }
 }
 
-/// The name of a write that the client did not name. It begins with the time, so that stores append
-/// such names instead of inserting them anywhere.
+/// Generates a request id for a write that has none. The id starts with a timestamp, so that
+/// inserts into the deduplication table are sequential.
 fn drawn(io: &mut Io<'_>) -> Attempt {
     let name = u128::from(io.now.wall_us) << 64 | u128::from((io.dice)());
     Attempt {
         name: Name(name.to_be_bytes()),
         digest: 0,
-        // The groups take the present time.
+        // Zero makes the Raft groups substitute the current time.
         sent_us: 0,
         is_first: true,
     }
@@ -424,8 +429,8 @@ fn respond(io: &mut Io<'_>, request: RequestId, response: Response) {
     io.effects.push(Effect::Strict { request, response });
 }
 
-/// A number that looks random, from one that counts (Steele and others, *Fast splittable
-/// pseudorandom number generators*, 2014).
+/// Applies the SplitMix64 output function to a counter (Steele et al., *Fast Splittable
+/// Pseudorandom Number Generators*, 2014).
 fn mixed(count: u64) -> u64 {
     let mixed = (count ^ (count >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let mixed = (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);

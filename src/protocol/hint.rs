@@ -1,8 +1,8 @@
-//! When a stand-in delivers the writes that it holds for other nodes (Dynamo, section 4.6).
+//! Schedules hinted handoff (Dynamo, section 4.6).
 //!
-//! Promises: a stand-in forgets a hint only after its target has acknowledged the item's state
-//! durably; each target gets one batch at a time, so that a node that comes back is not flooded; a
-//! target that fails is left alone for a while, longer each time.
+//! Guarantees: a hint is deleted only after its target has durably acknowledged the item. Each
+//! target gets one batch at a time, so that a recovering node is not overloaded. Failed deliveries
+//! are retried with exponential backoff.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,34 +10,32 @@ use super::effect::{Hint, HintId};
 use super::id::{ItemKey, NodeId, Partition};
 use super::siblings::StateHash;
 
-/// How many hints a target gets at once: with 1 MiB values that is at most 64 MiB on the wire, with
-/// ordinary ones a few dozen kilobytes.
+/// Maximum hints per batch: up to 64 MiB with 1 MiB values, and typically tens of kilobytes.
 pub const HINT_BATCH: usize = 64;
-/// How often the node looks for hints for targets that are up.
+/// Interval between checks for hints whose target is up.
 pub const HINT_INTERVAL_MS: u64 = 1_000;
-/// How long a batch may take before it counts as failed.
+/// Time after which an unfinished batch counts as failed.
 pub const HINT_TIMEOUT_MS: u64 = 10_000;
-/// The longest pause after a target has failed again and again.
+/// Maximum backoff after repeated delivery failures.
 pub const HINT_BACKOFF_MAX_MS: u64 = 30_000;
 
-/// A delivered hint, which the store can forget.
+/// A hint that was delivered and can be deleted.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Delivered {
     pub id: HintId,
     pub partition: Partition,
     pub key: ItemKey,
-    /// The state that the target holds after the delivery; none when there was nothing to send.
+    /// The hash of the delivered state; `None` if the row no longer existed.
     pub hash: Option<StateHash>,
 }
 
 #[derive(Default)]
 struct Target {
-    /// How many hints the store holds for the target, as far as is known. The store has the last
-    /// word.
+    /// Estimated number of stored hints for the target. The store is authoritative.
     held: u64,
     not_before_ms: u64,
     failures: u32,
-    /// When its last batch began.
+    /// When the target's last batch started.
     begun_ms: u64,
     batch: Option<Batch>,
 }
@@ -51,39 +49,39 @@ struct Batch {
     loading: bool,
 }
 
-/// The hints of a node, by target.
+/// Tracks hint counts, in-flight batches and backoff per target node.
 #[derive(Default)]
 pub struct Deliveries {
     targets: BTreeMap<NodeId, Target>,
 }
 
 impl Deliveries {
-    /// The store counted the hints that it held when the node started.
+    /// Initializes the hint counts from the store at startup.
     pub fn on_counts(&mut self, counts: &[(NodeId, u64)]) {
         for (node, count) in counts {
             self.targets.entry(*node).or_default().held = *count;
         }
     }
 
-    /// Hints were noted for these nodes.
+    /// Records one new hint for each of `nodes`.
     pub fn on_added(&mut self, nodes: &[NodeId]) {
         for node in nodes {
             self.targets.entry(*node).or_default().held += 1;
         }
     }
 
-    /// About how many hints are held for the node: a hint that was noted again
-    /// counts twice until it is delivered.
+    /// Estimates the number of hints for `node`. A rewritten hint counts twice until it is
+    /// delivered.
     pub fn held(&self, node: NodeId) -> u64 {
         self.targets.get(&node).map_or(0, |target| target.held)
     }
 
-    /// About how many hints are held in all.
+    /// Estimates the total number of stored hints.
     pub fn total(&self) -> u64 {
         self.targets.values().map(|target| target.held).sum()
     }
 
-    /// The target is up again: there is no need to wait any longer.
+    /// Resets the backoff of a target that has recovered.
     pub fn on_up(&mut self, node: NodeId) {
         if let Some(target) = self.targets.get_mut(&node) {
             target.not_before_ms = 0;
@@ -91,7 +89,8 @@ impl Deliveries {
         }
     }
 
-    /// The targets whose hints should be loaded, at most `most`.
+    /// Starts a batch for up to `max_targets` live targets, and returns the nodes whose hints must
+    /// be loaded.
     pub fn due(&mut self, now_ms: u64, most: usize, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let mut due: Vec<(u64, NodeId)> = self
             .targets
@@ -104,8 +103,7 @@ impl Deliveries {
             })
             .map(|(node, target)| (target.begun_ms, *node))
             .collect();
-        // The target whose last turn was longest ago comes first. Otherwise one target could keep
-        // the others from their turns.
+        // Serve the least recently served target first, to prevent starvation.
         due.sort_unstable();
         due.truncate(most);
         for (_, node) in &due {
@@ -123,8 +121,8 @@ impl Deliveries {
         due.into_iter().map(|(_, node)| node).collect()
     }
 
-    /// The store returned a batch. Returns the hints whose item is gone, which can be forgotten
-    /// without sending anything.
+    /// Registers a batch loaded from the store. Returns the hints whose row no longer exists, which
+    /// can be deleted without delivery.
     pub fn on_loaded(&mut self, node: NodeId, hints: &[Hint]) -> Vec<Delivered> {
         let Some(target) = self.targets.get_mut(&node) else {
             return Vec::new();
@@ -151,11 +149,11 @@ impl Deliveries {
                 });
             }
         }
-        // A batch without hints ends by `take_done`, too.
+        // `take_finished_batches` also completes a batch that has nothing to send.
         gone
     }
 
-    /// The target has the state that a hint was about.
+    /// Records the target's acknowledgement of a hint.
     pub fn on_delivered(&mut self, node: NodeId, delivered: Delivered) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut())
             && batch.awaited.remove(&delivered.id)
@@ -164,7 +162,8 @@ impl Deliveries {
         }
     }
 
-    /// A hint did not arrive, or the store could not read the batch.
+    /// Marks the batch as failed. `hint` is the undelivered hint, or `None` if loading the batch
+    /// failed.
     pub fn on_failed(&mut self, node: NodeId, hint: Option<HintId>) {
         if let Some(batch) = self.targets.get_mut(&node).and_then(|target| target.batch.as_mut()) {
             batch.failed = true;
@@ -180,8 +179,7 @@ impl Deliveries {
         }
     }
 
-    /// The batches that are over, with the time when each began. The store can forget their
-    /// delivered hints.
+    /// Removes finished and timed-out batches. Returns the start time and delivered hints of each.
     pub fn take_done(&mut self, now_ms: u64) -> Vec<(u64, Vec<Delivered>)> {
         let mut done = Vec::new();
         for target in self.targets.values_mut() {

@@ -1,9 +1,11 @@
-//! What every part of a machine gets with each call: who this node is, what time it is, random
-//! numbers and ids, the way out for messages and effects, and which part waits for which answer.
+//! The context passed to every component of the node state machine: node id, time, RNG, id
+//! allocation, effect output and tracking of pending requests.
 //!
-//! Parts do not call one another. Work that one part has for another is an [`Errand`], which the
-//! [machine](super::machine) runs before the step ends. Promises: every answer reaches the part
-//! that asked, once; errands run in the order in which they were given.
+//! Components never call each other. They queue an [`InternalEvent`], which the [state
+//! machine](super::machine) dispatches before the step ends.
+//!
+//! Guarantees: each response reaches the requesting component once, and internal events are
+//! dispatched in FIFO order.
 
 #[cfg(test)]
 pub(super) mod alone;
@@ -35,40 +37,40 @@ use super::siblings::SiblingSet;
 use super::time::Now;
 use super::trees::Class;
 
-/// A source of random numbers, which the shell passes in.
+/// The random number generator that the runtime injects.
 pub type Dice = Box<dyn FnMut() -> u64 + Send>;
 
-/// The part that waits for a peer's answer, and what it asked.
+/// The purpose of an outstanding request to a peer, used to route its response.
 #[derive(Clone, Debug)]
 pub(super) enum Asked {
-    /// A request reads a replica.
+    /// A replica read for a client request.
     Read(SlotId),
-    /// A request asks a replica to store its write.
+    /// A replica write for a client request.
     Write(SlotId),
-    /// Another node carries out a request.
+    /// A client request that was forwarded to another coordinator.
     Forward(SlotId),
-    /// The node delivers a hint to its target.
+    /// A hint delivery.
     Hint(Delivered),
-    /// Read repair: no part waits, but a failure says something about the peer.
+    /// A read repair write. The response is ignored, but a failure indicates the peer's health.
     Nothing,
-    /// A feature asked a question, see [`questions`](super::questions).
+    /// A generic peer request; see [`rpc`](super::rpc).
     Question(Asker),
 }
 
-/// The part that waits for the store or a module, and what it asked.
+/// The purpose of an outstanding store or module request, used to route its result.
 #[derive(Clone, Debug)]
 pub(super) enum Job {
-    /// A request reads this node's row.
+    /// Reads the local row for a client request.
     SlotRead(SlotId),
-    /// A request changes this node's row.
+    /// Updates the local row for a client request.
     SlotStore(SlotId),
-    /// A module works for a request.
+    /// Calls a module for a client request.
     SlotGuest(SlotId),
-    /// A module folds the item at this place in a page.
+    /// Merges the siblings of an item in a scan page: page id and item index.
     PageGuest(u64, usize),
-    /// A module folds the item at this place in a page of changes.
+    /// Merges the siblings of an item in a change feed page: consumer id and item index.
     ChangeGuest(u64, usize),
-    /// A request notes a hint after its write was stored.
+    /// Stores a hint for a primary that did not acknowledge a write.
     SlotHint(NodeId),
     PeerRead {
         from: NodeId,
@@ -81,96 +83,96 @@ pub(super) enum Job {
         partition: Partition,
         hint_for: Option<NodeId>,
     },
-    /// Read repair of this node's own row.
+    /// Read-repairs the local row.
     RepairHere,
-    /// Leaves for the trees of this partition.
+    /// Scans a partition's rows to build its Merkle trees.
     Derive(Partition),
     ForgetDamaged,
-    /// Rows of deleted tables are forgotten.
+    /// Deletes the rows of dropped tables.
     ForgetEnded,
-    /// Leaves or rows that an exchange session needs.
+    /// Reads leaves or rows for an anti-entropy session.
     Session(SessionId),
-    /// A row that a peer sent is stored.
+    /// Stores a row received from a peer.
     Mend(Bringer),
-    /// Rows or leaves for the answer to a peer's question.
+    /// Reads rows or leaves to serve a peer's request.
     Answer(u64),
-    /// A step of the sweep of strays.
+    /// A step in handing off misplaced rows.
     Sweep(u64),
-    /// Expired items are read or forgotten.
+    /// Reads or deletes a batch of expired items.
     Expiring(u64),
     HintBatch(NodeId),
     HintDrop,
     HintCount,
-    /// The membership record, as of this revision.
+    /// Persists this revision of the membership record.
     Persist {
         revision: u64,
     },
     Lease,
-    /// The store is told which tables' changes to keep.
+    /// Updates the store's change log retention.
     Keep,
-    /// The store notes how far another owner's log had come.
+    /// Records a peer's change log positions, for change feed failover.
     Agreed,
-    /// Old keys of writes are forgotten.
+    /// Deletes expired idempotency keys.
     AgeKeys,
-    /// What the groups of strict tables keep, under their own number.
+    /// A store request from the Raft groups, with their own job id.
     Strict(u64),
-    /// A data type carries out an operation for them.
+    /// A module call from the Raft groups, with their own job id.
     StrictGuest(u64),
 }
 
-/// Work that one part has for another.
+/// An event that one component of the node queues for another.
 #[derive(Debug)]
 pub(super) enum Errand {
-    /// This message had no address to go to: the part that waits for its answer is told so.
+    /// A request could not be sent, because the recipient's address is unknown.
     Unsendable(MessageId),
-    /// A message of this node to itself. It is an owner like any other, and is asked like one.
+    /// A message from this node to itself, which lets it be queried like any other replica.
     ToMyself(Message),
-    /// A queued request got its turn at its item.
+    /// A queued request has acquired its item lock.
     Resume(SlotId),
-    /// A peer left a request unanswered for as long as its client waited.
+    /// A peer did not respond before the request's deadline.
     Silent(NodeId),
     /// The store has new hints for these nodes.
     HintsNoted(Vec<NodeId>),
-    /// A row of this partition could not be read, or may have been replaced by a sound one: the
-    /// partition's trees are built again soon.
+    /// A row in this partition was unreadable or may have been repaired, so its Merkle trees must
+    /// be rebuilt soon.
     Suspect(Partition),
-    /// These rows cannot be read. The whole partition has been checked.
+    /// A full scan of the partition found these corrupt rows.
     Damaged(Partition, Vec<ItemKey>),
-    /// Store these rows, which a peer sent.
+    /// Rows received from a peer must be stored.
     TakeIn(Bringer, Partition, Vec<(ItemKey, SiblingSet)>),
-    /// Drop the waiting rows from this source, which does not need them any more.
+    /// The queued rows from this source are no longer needed.
     ForgetBrought(Bringer),
     /// The result of storing a row that a peer sent.
     TakenIn(Bringer, Stored),
-    /// The refill needs these trees compared with the peer's, before others.
+    /// A rebuild needs these Merkle trees compared with the peer's, at high priority.
     Compare(NodeId, Vec<(Partition, Class)>),
-    /// The peer and this node agree as of this time; none: they could not be made to agree.
+    /// A tree is in sync with the peer as of this time, or `None` if the sync failed.
     Compared(Difference, Option<u64>),
-    /// How far this node's log and the log with this id had come when trees were the same.
+    /// Anti-entropy found sync points between the local change log and the peer's log with this id.
     Agreed(u64, Vec<Agreed>),
 }
 
-/// How long a disk counts as full after a change for which it had no room: until peers have sent
-/// what it missed.
+/// How long the disk counts as full after a write failed for lack of space. Gives peers time to
+/// resend the missed writes.
 const FULL_MS: u64 = 30_000;
 
-/// The state that belongs to the node as a whole and changes with every step.
+/// The mutable node-wide state that all components share.
 pub(super) struct Desk {
     pub me: NodeId,
     pub now: Now,
-    /// The time by which items expire.
+    /// The cluster clock, which determines item expiry.
     pub clock: SharedClock,
     pub dice: Dice,
-    /// The store's incarnation combined with a number of this life; part of every dot that the node
-    /// mints.
+    /// The store's incarnation mixed with a per-process random number. When it changes, writes
+    /// start new actor epochs.
     pub incarnation: u64,
-    /// Whether the node is about to stop. It then refuses forwarded requests, so that their senders
-    /// ask another node.
+    /// Whether the node is shutting down. It then rejects forwarded requests, so that senders retry
+    /// elsewhere.
     pub draining: bool,
-    /// When the store last had no room for a change.
+    /// When a write last failed because the disk was full.
     pub full_ms: Option<u64>,
     pub upkeep: Upkeep,
-    /// The time that work without a client may take.
+    /// The time budget that throttles background work.
     pub budget: Budget,
     pub counters: Counters,
     pub effects: Vec<Effect>,
@@ -181,7 +183,7 @@ pub(super) struct Desk {
 }
 
 impl Desk {
-    /// The desk of a node that starts.
+    /// Creates the state of a starting node.
     pub fn new(me: NodeId, now: Now, incarnation: u64, first_id: u64, dice: Dice) -> Self {
         Desk {
             me,
@@ -202,20 +204,20 @@ impl Desk {
         }
     }
 
-    /// Whether the disk is full, as far as the last changes have shown. Other owners have what this
-    /// node could not store, and send it when there is room.
+    /// Returns whether a write recently failed because the disk was full. Other primaries resend
+    /// the missed writes once there is space.
     pub fn is_full(&self) -> bool {
         self.full_ms.is_some_and(|full_ms| self.now.monotonic_ms < full_ms + FULL_MS)
     }
 
-    /// A number that this node uses once in this life.
+    /// Allocates an id that is unique within this process.
     pub fn next_id(&mut self) -> u64 {
         self.last_id += 1;
         self.last_id
     }
 
-    /// The members' shared time, in microseconds since the Unix epoch. It decides which items have
-    /// expired.
+    /// Returns the cluster time that determines expiry, in microseconds since the Unix epoch, or 0
+    /// if it is unknown.
     pub fn shared_us(&self) -> u64 {
         match broken(Variant::OwnClockExpires) {
             true => self.now.wall_us,
@@ -223,7 +225,7 @@ impl Desk {
         }
     }
 
-    /// What a write needs to get a dot of its own.
+    /// Returns the parameters for minting a dot, including a new random epoch.
     pub fn fresh_minting(&mut self) -> Minting {
         Minting {
             node: self.me,
@@ -233,42 +235,42 @@ impl Desk {
         }
     }
 
-    /// Asks the store for something; the answer goes to `job`.
+    /// Submits a store request whose result is routed by `job`.
     pub fn store(&mut self, job: Job, request: StoreRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);
         self.effects.push(Effect::Store { job: id, request });
     }
 
-    /// Has a module work; the answer goes to `job`.
+    /// Submits a module request whose result is routed by `job`.
     pub fn run_guest(&mut self, job: Job, request: GuestRequest) {
         let id = JobId(self.next_id());
         self.jobs.insert(id, job);
         self.effects.push(Effect::Guest { job: id, request });
     }
 
-    /// Whether the store works on a job like this.
+    /// Returns whether any pending job matches `predicate`.
     pub fn is_under_way(&self, is_it: impl Fn(&Job) -> bool) -> bool {
         self.jobs.values().any(is_it)
     }
 
-    /// The job that waits for the answer to this effect. Forgets it.
+    /// Removes and returns the pending job with this id, if any.
     pub fn take_job(&mut self, id: JobId) -> Option<Job> {
         self.jobs.remove(&id)
     }
 
-    /// The node that was asked by this message, and the part that waits for the answer. Forgets
-    /// both.
+    /// Removes a pending peer request and returns its target and purpose, or `None` if the id is
+    /// unknown.
     pub fn take_asked(&mut self, id: MessageId) -> Option<(NodeId, Asked)> {
         self.asked.remove(&id)
     }
 
-    /// The node that was asked by this message, if it has not answered.
+    /// Returns the target of a peer request, or `None` if it is no longer pending.
     pub fn awaited_node(&self, id: MessageId) -> Option<NodeId> {
         self.asked.get(&id).map(|(node, _)| *node)
     }
 
-    /// The messages to this peer that have no answer yet, in the order of their numbers.
+    /// Returns the sorted ids of all pending requests to `peer`.
     pub fn awaited_from(&self, peer: NodeId) -> Vec<MessageId> {
         let from_it = |(_, (node, _)): &(&MessageId, &(NodeId, Asked))| *node == peer;
         let mut ids: Vec<MessageId> =
@@ -277,42 +279,42 @@ impl Desk {
         ids
     }
 
-    /// Notes that trees were compared with a peer's, unless the result is unknown for all of them.
+    /// Records the time of a Merkle root comparison, unless none of the trees could be compared.
     pub fn note_compared(&mut self, verdicts: &[RootVerdict]) {
         if verdicts.iter().any(|one| *one != RootVerdict::Unknown) {
             self.counters.compared_ms = self.now.monotonic_ms;
         }
     }
 
-    /// Has another part do something before this step ends.
+    /// Queues an event for another component, to be dispatched before this step ends.
     pub fn errand(&mut self, errand: Errand) {
         self.errands.push_back(errand);
     }
 
-    /// Takes the errand that was given first.
+    /// Dequeues the oldest internal event, if any.
     pub fn next_errand(&mut self) -> Option<Errand> {
         self.errands.pop_front()
     }
 
-    /// Answers a client.
+    /// Responds to a client.
     pub fn respond(&mut self, request: RequestId, response: Response) {
         self.effects.push(Effect::Respond { request, response });
     }
 }
 
-/// What a part gets with each call: the desk, and what this node knows of the cluster.
+/// The context for a call to a component: mutable node state and a read-only cluster view.
 pub(super) struct Io<'a> {
     desk: &'a mut Desk,
     pub cluster: &'a Cluster,
 }
 
 impl<'a> Io<'a> {
-    /// The argument for one call of a part.
+    /// Borrows the node state and cluster view for one call.
     pub fn new(desk: &'a mut Desk, cluster: &'a Cluster) -> Self {
         Io { desk, cluster }
     }
 
-    /// Sends a message. Returns false when this node does not know an address for the receiver.
+    /// Sends a message. Returns false if the recipient's address is unknown.
     pub fn send(&mut self, to: NodeId, message: Message) -> bool {
         if to == self.me {
             self.errand(Errand::ToMyself(message));
@@ -325,7 +327,7 @@ impl<'a> Io<'a> {
         true
     }
 
-    /// Sends a message and notes which part waits for its answer.
+    /// Sends a message with a new id, and registers `caller` to receive the response.
     pub fn ask(
         &mut self,
         node: NodeId,
@@ -342,13 +344,13 @@ impl<'a> Io<'a> {
 }
 
 impl Io<'_> {
-    /// Asks a node, which may be this one, on behalf of the part `of`.
+    /// Sends a typed request to a peer or to this node, on behalf of `caller`.
     pub fn question<Q: Listed>(&mut self, node: NodeId, of: Q::Asker, question: Q) -> MessageId {
         let (question, asker) = question.listed(of);
         self.ask(node, Asked::Question(asker), |id| Message::Ask { id, question: question.into() })
     }
 
-    /// Answers a question of another node, or of this one.
+    /// Sends the response to a typed peer request.
     pub fn answer<Q: Listed>(
         &mut self,
         (node, id): (NodeId, MessageId),

@@ -1,96 +1,89 @@
-//! The protocol, without any I/O: Dynamo as this store interprets it.
+//! kinfold's Dynamo-style replication protocol, as a deterministic state machine.
 //!
-//! Nothing here does I/O, asks for the time, makes random numbers or starts threads. A
-//! [`machine::Machine`] is a whole node: it takes inputs and returns effects, and the shell that
-//! runs it carries those out. The sources are *Dynamo* (DeCandia et al., SOSP 2007), dotted version
+//! This crate does no I/O, reads no clock, has no source of randomness and starts no threads. A
+//! [`machine::Machine`] is an entire node: it consumes inputs and returns effects, which the
+//! runtime executes. The design follows *Dynamo* (DeCandia et al., SOSP 2007), dotted version
 //! vectors (Preguiça, Baquero, Almeida, Fonte, Gonçalves, 2010) and delta-state CRDTs (Almeida,
 //! Shoker, Baquero, 2016).
 //!
-//! # In prose
+//! # Design
 //!
-//! The hash of its table and partition key puts an item into one of a fixed number of partitions
-//! ([`id`], [`ring`]). A [`layout`] says which nodes hold each partition. The [`preference`] list
-//! continues around the ring from there, so that other nodes can stand in for a node that is away.
-//! The first n nodes of the list are the item's *owners*, also called primaries.
+//! **Partitioning.** The hash of the table name and partition key maps an item to one of a fixed
+//! number of partitions ([`id`], [`ring`]). A [`layout`] assigns partitions to nodes. The first N
+//! nodes of a partition's [`preference`] list are its *primaries*, and the rest are *fallbacks*.
+//! Tables with the same N form a *replication class*, and share one Merkle tree per partition.
 //!
-//! Every write gets a unique name, its [`dot`]. A causal [`context`] says which writes a client, a
-//! replica or a write has seen. An item is a set of [`siblings`] with the context of all writes
-//! that were ever seen of it. Two replicas of an item are joined by keeping the versions that both
-//! hold, and those that one holds and the other has not seen. The join needs no order and no clock,
-//! and may be repeated.
+//! **Causality.** Every write has a unique id, its [`dot`], and a causal [`context`] is a set of
+//! dots. An item is a set of [`siblings`] with a context of all its known writes. Joining two
+//! replicas keeps the versions that both have, and those that one has and the other has not seen.
+//! The join is commutative and idempotent, and uses no clock. A client's write supersedes exactly
+//! the versions that its context token covers, so concurrent writes become siblings. A delete
+//! writes a tombstone.
 //!
-//! A client's token is such a context. Its write replaces what the token covers and nothing else.
-//! So a write that did not see another one becomes its sibling. A deletion is a version like any
-//! other, a tombstone.
+//! **Quorums.** A write ([`put`]) succeeds once W nodes have stored it durably. A read ([`get`])
+//! returns the join of R replicas, and then performs read repair. If a primary is down, a fallback
+//! stores the write with a [`hint`] and delivers it later (hinted handoff). Each node runs its own
+//! failure [`detector`].
 //!
-//! A write ([`put`]) is answered when w nodes have stored it durably. A read ([`get`]) is answered
-//! when the states of r nodes are known; then it repairs the owners that differ. When an owner is
-//! away, another node stands in: it stores the write with a [`hint`], and delivers it when the
-//! owner is back. Each node decides for itself which nodes are away ([`detector`]).
+//! **Conflict resolution.** A table's WASM module merges siblings on read, without writing the
+//! result back, so a faulty module can be rolled back safely. A merge is stored only by a write
+//! that would exceed the table's sibling threshold, or by a CRDT operation.
 //!
-//! A merge is a view: the table's module may fold what a client reads, but the result is not
-//! written back. Only a write that would leave more siblings than the table wants has them folded
-//! first, and an operation on a data type stores its result. So a bad module can be rolled back
-//! without a trace, and reads cause no writes.
+//! **Repair.** Replicas periodically compare their Merkle [`trees`] and sync the differences
+//! ([`anti_entropy`]). The same mechanism rebuilds a new or wiped node before it counts towards
+//! read quorums. A node hands off misplaced items, and deletes them once all primaries have them. A
+//! tombstone is purged only when all primaries have it and no older write is in flight, never by
+//! age alone.
 //!
-//! Replicas compare their [`trees`] regularly and exchange what differs ([`exchange`]). A node that
-//! joins or lost its disk is filled in the same way before its copy counts. A node that holds items
-//! of other owners hands them over, and forgets them when every owner has them. A deletion is
-//! forgotten when every owner holds it and no node has anything older under way, never because of
-//! its age alone.
+//! **Membership.** [`membership`] gossips the member list, the layout and the [`catalog`] of tables
+//! and modules.
 //!
-//! [`membership`] spreads members, layout and the [`catalog`] of tables and modules by
-//! gossip.
+//! # Invariants
 //!
-//! # Promises
+//! The tests check these ten invariants:
 //!
-//! The ten invariants against which tests check the code:
-//!
-//! 1. A write that was acknowledged is in the state that replicas converge to, or
-//!    some write or fold that had seen it has replaced it.
-//! 2. When faults are over and all work is done, the n replicas of an item are equal
-//!    byte for byte, and no hint and no stray is left.
-//! 3. What was replaced or deleted does not come back, except through truncation
+//! 1. An acknowledged write is in the converged state, unless a causally later write or merge has
+//!    superseded it.
+//! 2. Once faults stop and repair finishes, an item's N replicas are byte-identical, and no hints
+//!    or misplaced rows remain.
+//! 3. A superseded or deleted value is never resurrected, except through context truncation
 //!    (`max_actors`).
-//! 4. No value appears that no client wrote and no module made.
-//! 5. No dot is minted twice, whatever crashes, is restored, or has a wrong clock.
-//! 6. Reading what has converged writes nothing.
-//! 7. What a node acknowledged survives `kill -9`, and power loss under the default
-//!    durability.
-//! 8. A node that cannot do its work says so. Data that it failed to read never counts
-//!    as absent.
-//! 9. The same inputs and the same seed give the same run in the simulation.
-//! 10. No write begins to count after the time that its client gave it.
+//! 4. Every value was written by a client or produced by a module.
+//! 5. No dot is minted twice, despite crashes, restores and clock errors.
+//! 6. Reading a converged item causes no writes.
+//! 7. An acknowledged write survives `kill -9` and, with the default durability, power loss.
+//! 8. A node reports its failures. A failed read is never treated as an absent item.
+//! 9. The simulation is deterministic for the same inputs and seed.
+//! 10. No write is timestamped and submitted to a store after its client's deadline.
 //!
-//! # Not promised
+//! # Limits of eventual tables
 //!
-//! - Consistency beyond that: no order between items, no compare-and-set, no
-//!   transaction. Two clients may both succeed.
-//! - That a read sees the latest write when r + w ≤ n, or when a sloppy quorum was
-//!   made of other nodes.
-//! - That a write that was refused for its quorum is not stored.
-//! - Protection from peers that lie.
+//! - There is no ordering across items, no compare-and-set and no transactions. Conflicting writes
+//!   can both succeed.
+//! - A read can miss the latest write if R + W ≤ N, or if a sloppy quorum used fallbacks.
+//! - A write that missed its quorum may still be stored.
+//! - Byzantine faults are not tolerated.
 //!
-//! # Which file holds what
+//! # Modules
 //!
-//! What an item is and what nodes agree on have crates of their own, whose modules are also
-//! available from here.
+//! The item model, cluster metadata and Raft are separate crates, re-exported here.
 //!
-//! | | |
+//! | topic | modules |
 //! | --- | --- |
-//! | what an item is (`src/causality/`) | [`id`], [`dot`], [`context`], [`siblings`], [`replica`], [`once`], [`expiry`], [`restored`]; [`range`] of items |
-//! | which nodes hold it (`src/cluster/`) | [`ring`], [`layout`], [`preference`] |
-//! | which nodes there are (`src/cluster/`) | [`membership`], [`detector`], [`catalog`] |
-//! | what clients may do (`src/cluster/`) | [`access`] |
-//! | coordination | [`put`], [`get`], [`hint`], [`scan`] for several items |
-//! | agreement of copies | [`merkle`], [`trees`], [`exchange`] |
-//! | what changed, and in what order | [`changes`] |
-//! | what is stored and sent, by version | [`mod@format`] |
-//! | messages and requests | [`message`] between nodes, [`questions`] of each feature, [`effect`] between machine and shell, [`time`] |
-//! | how nodes agree on one order of writes (`src/strict/`) | [`strict`] |
-//! | maps of few entries, and of work in hand | [`sorted`], [`pending`] |
-//! | all of it, as one node | [`machine`], which says what its parts are |
-//! | deliberately broken variants | [`sabotage`], for tests that must notice |
+//! | item model | [`id`], [`dot`], [`context`], [`siblings`], [`replica`], [`idempotency`], [`expiry`], [`restore`], [`range`] |
+//! | placement | [`ring`], [`layout`], [`preference`] |
+//! | cluster metadata | [`membership`], [`detector`], [`catalog`] |
+//! | access control | [`access`] |
+//! | request coordination | [`put`], [`get`], [`hint`], [`scan`] |
+//! | anti-entropy | [`merkle`], [`trees`], [`anti_entropy`] |
+//! | change feed | [`changes`] |
+//! | storage and wire formats | [`mod@format`] |
+//! | peer messages | [`message`], [`rpc`] |
+//! | runtime interface | [`effect`], [`time`] |
+//! | strict tables (Raft) | [`strict`] |
+//! | collections | [`sorted_map`], [`pending`] |
+//! | the node state machine and its components | [`machine`] |
+//! | planted bugs for testing | [`planted_bugs`] |
 
 pub mod changes;
 mod cluster;

@@ -1,23 +1,23 @@
-//! A whole node as one machine without I/O. It decides what the node does with every request,
-//! message and tick; the shell carries that out.
+//! The node state machine. It handles every request, message and tick without I/O, and the runtime
+//! executes its effects.
 //!
-//! [`Machine::step`] takes one [`Input`] and returns [`Effect`]s. Promises: the same inputs and the
-//! same dice give the same effects; every client request is answered exactly once; a write that a
-//! client was told is stored is durable on as many nodes as the client asked for; a hint names
-//! every owner that a write did not reach.
+//! [`Machine::step`] takes one [`Input`] and returns [`Effect`]s.
 //!
-//! The machine itself only routes. Each part owns its state, gets an `Io` with every call, and
-//! knows no other part. An input goes to the part that it concerns, and that part leaves work for
-//! other parts as errands.
+//! Guarantees: the same inputs and RNG produce the same effects. Every client request gets exactly
+//! one response. An acknowledged write is durable on W nodes, and each primary that it did not
+//! reach has a hint.
 //!
-//! | part | what it does |
+//! The state machine only routes inputs to components. Each component owns its state, receives an
+//! `Io` context on every call, and communicates with the others through internal events.
+//!
+//! | component | responsibility |
 //! | --- | --- |
-//! | `item/` | a client's request, from its first step to its last |
-//! | `pages/` | several items, a page at a time |
-//! | `replica/` | what a node does for its peers |
-//! | `repair/` | what keeps replicas alike without a client |
-//! | `groups.rs` | strict tables, whose items a majority decides |
-//! | `cluster/` | members, layouts and tables; changes by operators; modules |
+//! | `item` | coordinates single-item requests |
+//! | `pages` | scans and change feeds |
+//! | `replica` | serves requests from peers |
+//! | `repair` | anti-entropy, hinted handoff and other background work |
+//! | `strict_tables` | drives the Raft groups |
+//! | `cluster` | membership, layouts, catalog changes and modules |
 
 mod messages;
 mod stored;
@@ -68,7 +68,7 @@ pub use super::item::show::{folded_type, guest_siblings};
 pub use super::repair::refill::Transfer;
 pub use super::repair::{DEFAULT_BACKGROUND_PERCENT, Upkeep};
 
-/// What a part gets with a call: the desk to change, and the cluster to read.
+/// Builds the context for a component call, borrowing only the node state and the cluster view.
 macro_rules! io {
     ($machine:ident) => {
         &mut $crate::io::Io::new(&mut $machine.desk, &$machine.cluster)
@@ -76,7 +76,7 @@ macro_rules! io {
 }
 pub(super) use io;
 
-/// The whole protocol of a node.
+/// The protocol state machine of one node.
 pub struct Machine {
     pub(super) desk: Desk,
     pub(super) cluster: Cluster,
@@ -102,9 +102,9 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// A node as it starts, with what it remembers or as a new one.
+    /// Creates a node from its persisted membership, or a new node if there is none.
     ///
-    /// `incarnation` is the store's. The shell carries out the effects like those of a step.
+    /// `incarnation` is the store's incarnation. The runtime must execute the returned effects.
     pub fn new(
         identity: Identity,
         pace: Pace,
@@ -115,12 +115,11 @@ impl Machine {
     ) -> (Self, Vec<Effect>) {
         let membership = Membership::new(identity, pace, persisted, dice());
         let me = membership.me().node;
-        // A late answer to a message of the last life must not count as an answer in this life, so
-        // the numbers begin at a random place.
+        // Start ids at a random value, so that a late response to the previous process matches no
+        // new request.
         let first_id = dice() >> 1;
-        // A disk that was restored from a copy looks like one that was only restarted: only peers
-        // know what the node minted after the copy was made, and they may be out of reach. So each
-        // life mints under epochs of its own.
+        // A restored disk is indistinguishable from a restart without contacting peers, which may
+        // be unreachable. Use new actor epochs in every process, so that no dot is reused.
         let incarnation = match broken(Variant::LifeGoesOn) {
             true => incarnation,
             false => incarnation ^ dice(),
@@ -149,7 +148,7 @@ impl Machine {
             strict: Strict::default(),
         };
         machine.desk.effects.push(Effect::CatalogChanged);
-        // The store must keep changes before anything else changes a row.
+        // Enable the change log before any row is written.
         machine.change_log.tick(io!(machine));
         machine.hints.count(io!(machine));
         let revision = machine.cluster.membership.revision();
@@ -160,15 +159,14 @@ impl Machine {
         (machine, effects)
     }
 
-    /// Takes one input, at this time.
+    /// Processes one input and returns its effects.
     pub fn step(&mut self, now: Now, input: Input) -> Vec<Effect> {
         self.take_in(now, input);
         self.pause();
         std::mem::take(&mut self.desk.effects)
     }
 
-    /// Takes inputs that came at the same time, in their order. Appends the effects of all of them
-    /// to `effects`, in the order of their causes.
+    /// Processes a batch of inputs in order, and appends their effects to `effects`.
     pub fn step_all(
         &mut self,
         now: Now,
@@ -183,7 +181,7 @@ impl Machine {
         std::mem::swap(&mut self.desk.effects, effects);
     }
 
-    /// Begins what the inputs that came at the same time can share.
+    /// Starts one ReadIndex round for all strict reads in the input batch.
     fn pause(&mut self) {
         if self.strict.has_gathered() {
             self.strict.pause(io!(self));
@@ -246,7 +244,7 @@ impl Machine {
         self.run_errands();
     }
 
-    /// Tells the members that are up how much this node's clients have used.
+    /// Sends this node's rate limit usage to all live members.
     fn tell_used(&mut self, used: &[(ShareId, Usage)]) {
         let me = self.desk.me;
         let members = self.cluster.membership.members();
@@ -261,7 +259,7 @@ impl Machine {
         }
     }
 
-    /// Time passed.
+    /// Runs the periodic work of all components.
     fn tick(&mut self) {
         let Now { monotonic_ms: now_ms, wall_us } = self.desk.now;
         let dice = &mut self.desk.dice;
@@ -272,7 +270,7 @@ impl Machine {
         self.notice_liveness();
         self.leasing.tick(io!(self));
         if !self.cluster.membership.is_fit() {
-            // This node may not take part, so it does nothing for the other members.
+            // This node is excluded from the cluster, so skip all other work.
             return;
         }
         for node in self.cluster.membership.detector_mut().due_probes(now_ms) {
@@ -309,7 +307,7 @@ impl Machine {
         self.items.tick(io!(self));
     }
 
-    /// Runs the errands that parts gave one another.
+    /// Dispatches queued internal events until none remain.
     fn run_errands(&mut self) {
         while let Some(errand) = self.desk.next_errand() {
             self.run(errand);
@@ -352,7 +350,7 @@ impl Machine {
         }
     }
 
-    /// Carries out what the membership asks for.
+    /// Executes the effects of the membership protocol.
     fn on_gossip(&mut self, gossip: Vec<Gossip>) {
         for event in gossip {
             match event {
@@ -368,8 +366,8 @@ impl Machine {
                 Gossip::CatalogChanged => self.on_catalog_changed(),
                 Gossip::MembersChanged => self.desk.effects.push(Effect::MembersChanged),
                 Gossip::RenewIncarnation => {
-                    // Peers remember deeds of this node that it does not remember itself, so it
-                    // must not go on with what it minted before.
+                    // Gossip shows that this node has lost state, so its stored write counters are
+                    // unsafe to continue.
                     let incarnation = (self.desk.dice)();
                     self.desk.incarnation = incarnation;
                     let renew = Effect::RenewIncarnation { incarnation };
@@ -385,7 +383,7 @@ impl Machine {
 
     fn on_catalog_changed(&mut self) {
         let reclassed = self.cluster.on_catalog_changed();
-        // Writes may arrive before the news of their table. The trees counted such rows under
+        // Rows can arrive before their table's definition. The Merkle trees hold such rows under
         // `NO_CLASS`.
         let has_unknown = || self.tree_builder.trees().has_class(NO_CLASS);
         if reclassed == Reclassed::Changed || reclassed == Reclassed::Grown && has_unknown() {
@@ -402,7 +400,7 @@ impl Machine {
         self.modules.fetch(io!(self), offered);
     }
 
-    /// Lets the publisher work, which changes the catalog.
+    /// Calls the catalog publisher, and then executes the resulting gossip effects.
     fn publish(&mut self, step: impl FnOnce(&mut Publisher, &mut Office<'_>)) {
         let mut gossip = Vec::new();
         let mut office = Office {
@@ -415,7 +413,7 @@ impl Machine {
         self.on_gossip(gossip);
     }
 
-    /// Acts on peers that came up.
+    /// Notifies hinted handoff of recovered peers, and the Raft groups of failed ones.
     fn notice_liveness(&mut self) {
         for event in self.cluster.membership.detector_mut().events() {
             match event {
@@ -425,7 +423,7 @@ impl Machine {
         }
     }
 
-    /// Has this node's partitions filled, and tells the other members when they are.
+    /// Advances the data transfer to this node, and gossips its completion.
     fn fill(&mut self) {
         let filled = self.refill.tick(io!(self), self.tree_builder.trees());
         if let Some(lacking) = self.refill.take_lacking() {
@@ -438,7 +436,7 @@ impl Machine {
         }
     }
 
-    /// Leaves the cluster once the node has handed over everything.
+    /// Leaves the cluster if this node is decommissioning and has handed off all its data.
     fn depart(&mut self) {
         let membership = &self.cluster.membership;
         if membership.me().status != Status::Leaving {

@@ -1,10 +1,11 @@
-//! What clients ask, what nodes say to one another, and why a request is refused.
+//! Client requests, responses and rejections, and the messages between nodes.
 //!
-//! Promises: messages are one-way and self-contained; an answer names the message that it answers,
-//! and nothing else pairs them, so loss, repetition and reordering are ordinary. Variants are only
-//! ever added at the end of an enum, because their place is their number on the wire. Every new
-//! message begins with its id, so that a peer that cannot read the rest can name it.
-//! [`mod@crate::format`] says how a message changes.
+//! Messages are one-way and self-contained. Responses are matched to requests only by id, so loss,
+//! duplication and reordering are tolerated.
+//!
+//! Add new variants only at the end of an enum, because the variant index is the wire tag. A new
+//! message must start with its id, so that a peer that cannot decode it can still refer to it. See
+//! [`mod@crate::format`] for how to change a message.
 
 use std::sync::Arc;
 
@@ -27,7 +28,7 @@ use super::siblings::{SiblingSet, StateHash};
 use super::strict::groups;
 use crate::format;
 
-/// A number that pairs a message with its answer. A node uses each number once.
+/// Correlates a peer request with its response. A node never reuses an id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct MessageId(pub u64);
 
@@ -44,24 +45,22 @@ pub struct ItemRequest {
     pub partition: Partition,
     pub key: ItemKey,
     pub ask: Ask,
-    /// How many replicas must answer a read, 1..=n.
+    /// Read quorum, in `1..=n`.
     pub r: u32,
-    /// How many replicas must store a write, 1..=n.
+    /// Write quorum, in `1..=n`.
     pub w: u32,
-    /// Whether only owners count, and no stand-ins.
+    /// Whether only primaries count towards the quorum, instead of a sloppy quorum with fallbacks.
     pub strict: bool,
-    /// How long the client is willing to wait. In a message between nodes: how much of that time is
-    /// left, 0 when it is over.
+    /// Time remaining until the client's deadline; 0 once it has passed.
     pub timeout_ms: u64,
-    /// The key that the client gave to a write. A write that is sent again with its key is the same
-    /// write.
+    /// The idempotency key that deduplicates retries of a write.
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub once: Option<Once>,
-    /// When the written value ends, in microseconds since the Unix epoch, or
-    /// [`NEVER_US`](super::expiry::NEVER_US). With none, the table's settings decide.
+    /// Expiry time of the written value in microseconds since the Unix epoch, or
+    /// [`NEVER_EXPIRES_US`](super::expiry::NEVER_EXPIRES_US). `None` uses the table's TTL.
     #[serde(
         skip_serializing_if = "format::needs::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -69,34 +68,32 @@ pub struct ItemRequest {
     pub ends_us: Option<u64>,
 }
 
-/// What a client can ask for.
+/// The operation that a client requests on an item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Ask {
-    /// Reads the item. With `raw` the client gets the siblings as they are, even if the table has a
+    /// Reads the item. With `raw`, returns the siblings unmerged even if the table has a
     /// reconciler.
     Get { raw: bool },
-    /// Writes a value. With `representation` the response is what a read would give.
+    /// Writes a value. With `return_item`, responds with a read of the item after the write.
     Put { client: Context, value: Bytes, content_type: Arc<str>, representation: bool },
-    /// Deletes the versions that the context covers; without a context, those that a quorum read
-    /// finds.
+    /// Deletes the versions that the context covers or, without a context, the versions that a
+    /// quorum read finds.
     Delete { client: Option<Context> },
-    /// Applies an operation to a data type.
+    /// Applies a CRDT operation.
     Operate { operation: Bytes },
-    /// Reads the item, and reports how the answer came about.
+    /// Reads the item, and reports each replica's state and the merge outcome.
     Explain,
-    /// Stores what a backup holds of the item, see [`restored`](super::restored). Repeating it
-    /// changes nothing.
+    /// Stores an item from a backup; see [`restored`](super::restore). Idempotent.
     Restore {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         set: SiblingSet,
     },
-    /// Changes a version of a data type that the client has read.
+    /// Edits a CRDT relative to a version that the client has read.
     Edit(#[serde(serialize_with = "format::only_since::<5, _, _>")] Edit),
 }
 
 impl Ask {
-    /// How many bytes of values or operations the request brings. The node holds them until the
-    /// request is done.
+    /// Returns the payload size, which stays in memory until the request finishes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Ask::Put { value, .. } => value.len(),
@@ -107,7 +104,7 @@ impl Ask {
         }
     }
 
-    /// Whether the request changes nothing.
+    /// Returns whether the operation is read-only.
     pub fn is_read(&self) -> bool {
         matches!(self, Ask::Get { .. } | Ask::Explain)
     }
@@ -117,114 +114,113 @@ impl Ask {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Response {
     Value(ValueResponse),
-    /// More than one sibling: no module folded them, or the client asked for `raw`.
+    /// The unmerged siblings, because no module merged them or the client requested `raw`.
     Siblings {
         set: SiblingSet,
-        /// Why the table's module did not fold them; none where the table names no module.
+        /// Why the module did not merge the siblings; `None` if no merge was attempted.
         reason: Option<String>,
-        /// Whether the client asked for the siblings as they are.
+        /// Whether the client requested unmerged siblings.
         raw: bool,
     },
-    /// The item is not there. The context is present if the item was deleted.
+    /// The item does not exist. Has a context if the item was deleted or has expired.
     Absent {
         context: Option<Context>,
     },
-    /// Enough replicas stored the write. The context covers what the client had seen, and this
-    /// write.
+    /// The write reached its quorum. The context covers the client's context and this write.
     Written {
         context: Context,
     },
     Refused(Refusal),
-    /// What a read would have answered, and how that came about.
+    /// The response to an explain request.
     Explained(Box<Explanation>),
 }
 
-/// How the answer to a read came about.
+/// A read's response, with the replica states and the merge that produced it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Explanation {
     /// The response that a plain read would have given.
     #[serde(deserialize_with = "crate::strict::well_formed::nested")]
     pub told: Response,
-    /// The join of the replicas' states, from which the answer was made. Empty when the item is not
-    /// there, or when too few replicas answered.
+    /// The join of the replicas' states. Empty if the item does not exist or the quorum was not
+    /// met.
     pub set: SiblingSet,
-    /// The replicas that the coordinator asked, in that order.
+    /// The replicas that the coordinator queried, in request order.
     pub witnesses: Vec<Witness>,
-    /// The table's reconciler and its module's digest, as the coordinator knows them.
+    /// The name and module digest of the table's reconciler on the coordinator.
     pub module: Option<(Arc<str>, Digest)>,
-    /// What the module did; none when it was not called.
+    /// The result of the module call; `None` if there was none.
     pub fold: Option<FoldReport>,
 }
 
-/// A replica that was asked for its state.
+/// One replica's contribution to an explained read.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Witness {
     pub node: NodeId,
-    /// Whether it is an owner of the item.
+    /// Whether the node is a primary of the item, not a fallback.
     pub primary: bool,
     pub saw: Saw,
 }
 
-/// What a replica had answered by the time the read was answered.
+/// The result from one replica at the time the read completed.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Saw {
-    /// No answer: enough other replicas had answered before, or the time was over.
+    /// The replica had not responded when the quorum was met or the read timed out.
     Silent,
-    /// It could not be reached, or could not read its store.
+    /// The replica was unreachable or failed to read its store.
     Failed,
-    /// It has never stored the item.
+    /// The replica has never stored the item.
     Nothing,
-    /// It holds this state, with these versions.
+    /// The replica's state hash and the dots of its siblings.
     State { hash: StateHash, siblings: Vec<Dot> },
 }
 
-/// What a module did for a read.
+/// The outcome and cost of a read's module call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FoldReport {
     pub outcome: FoldOutcome,
     pub cost: GuestCost,
 }
 
-/// How a module's work ended.
+/// The outcome of merging siblings through a module.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum FoldOutcome {
-    /// It returned a value, or rendered one.
+    /// The module returned or rendered a value.
     Done,
-    /// It found that the item is deleted.
+    /// The module resolved the siblings to a delete.
     Deleted,
-    /// It cannot decide.
+    /// The module declined to resolve the conflict.
     Unresolved,
-    /// It trapped, met a limit, or gave an error.
+    /// The module trapped, exceeded a limit or returned an error.
     Failed,
     /// This node does not have the module yet.
     Missing,
-    /// The module was not run, because too many folds were waiting.
+    /// The module was not run, because the merge queue was full.
     Overloaded,
-    /// The module was not run, because it has failed before.
+    /// The module was not run, because it has failed repeatedly.
     Quarantined,
 }
 
-/// One value, as it was read or folded.
+/// A read response with a single value, either stored or merged.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ValueResponse {
     pub value: Bytes,
     pub content_type: Arc<str>,
-    /// Covers everything that was read.
+    /// The causal context of all versions that were read.
     pub context: Context,
-    /// How many siblings went into the value.
+    /// Number of siblings that the value was merged from.
     pub siblings: u32,
-    /// The state that was read, for the entity tag.
+    /// The item's state hash, used for the ETag.
     pub hash: StateHash,
-    /// The module that made this value from the siblings.
+    /// The name and digest of the module that merged the siblings, if any.
     pub folded_by: Option<(Arc<str>, Digest)>,
-    /// When the value ends, in microseconds since the Unix epoch; none if it does not end.
+    /// Expiry time in microseconds since the Unix epoch; `None` if the value never expires.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
     )]
     pub ends_us: Option<u64>,
-    /// When the item was last written, in microseconds since the Unix epoch; none if the response
-    /// comes from a node of 0.1.
+    /// Timestamp of the item's latest write, in microseconds since the Unix epoch; `None` in
+    /// responses from release 0.1.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -232,7 +228,7 @@ pub struct ValueResponse {
     pub written_at_us: Option<u64>,
 }
 
-/// Why a request was not carried out.
+/// The reason why a request failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum Refusal {
     #[error("no table has this name; PUT /v1/tables/{{table}} makes one")]
@@ -260,22 +256,25 @@ pub enum Refusal {
     Storage(StoreError),
     #[error("the reconciler is quarantined on this node, and nothing was written: {0}")]
     Quarantined(String),
-    /// Only a table that checks its values refuses so, and 0.1 has no such tables.
+    /// The module rejected the value. Never sent to release 0.1, which has no value validation.
     #[error("the table's reconciler refuses the value, and nothing was written: {0}")]
     ValueRefused(String),
-    /// Only a client that sent an `Idempotency-Key` gets this, so no node of 0.1 receives it.
+    /// The idempotency key was used for a different request. Never sent to release 0.1, which has
+    /// no such keys.
     #[error(
         "this Idempotency-Key came with another request for the item before, and nothing was \
          written; take a new key for each write, and the old one only to send it again"
     )]
     KeyReused,
-    /// Only readers of changes get this, which 0.1 does not know.
+    /// The changes after the cursor are no longer retained. Never sent to release 0.1, which has no
+    /// change feed.
     #[error(
         "what follows the cursor is not kept any more; take a fresh cursor by a request without \
          one, list the table, then follow from that cursor"
     )]
     ChangesGone,
-    /// A node gives this to its own clients only, so no node of 0.2 receives it.
+    /// The read met its quorum, but the merge timed out. Returned only to local clients, so release
+    /// 0.2 never has to decode it.
     #[error(
         "the replicas answered, but the table's reconciler is still folding the item's siblings; try \
          again in a moment, or give the request more time with timeout_ms"
@@ -284,136 +283,131 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Only `got` of the `needed` replicas answered.
+    /// Returns the rejection for a request to which only `got` of the `needed` replicas responded.
     pub fn unmet(needed: u32, got: u32, may_be_stored: bool) -> Self {
         Refusal::QuorumUnmet { needed, got, may_be_stored }
     }
 }
 
-/// What nodes say to one another.
+/// A message between nodes.
 ///
-/// Large and rare parts are boxed: a message is moved a dozen times on its way, and each move
-/// copies as many bytes as the largest variant has.
+/// Large, rare payloads are boxed: a message is moved about a dozen times, and each move copies the
+/// size of the largest variant.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum Message {
-    /// The coordinator of a read or write asks a replica for the state of an item, or with
-    /// `hash_only` for the hash of that state.
+    /// Sent by a coordinator to read an item's state from a replica, or only its hash.
     Read {
         id: MessageId,
         partition: Partition,
         key: ItemKey,
         hash_only: bool,
-        /// The write for which the coordinator reads. If the item has seen the write's key before,
-        /// the context in the answer names it.
+        /// An idempotency key to look up. If it was used before, the response's context includes
+        /// it.
         #[serde(
             skip_serializing_if = "format::before::<5, _>",
             deserialize_with = "format::since::<5, _, _>"
         )]
         once: Option<Once>,
     },
-    /// A replica answers a `Read`, or says why it cannot.
+    /// Sent by a replica in response to `Read`.
     ReadAnswer {
         id: MessageId,
         answer: Result<ReadAnswer, Refusal>,
     },
-    /// A node sends a state that the receiver joins into its copy of the item and stores durably:
-    /// the coordinator of a write, one that repairs a replica after a read, or a stand-in that
-    /// delivers a hint. `set` is the new version alone or the whole state.
+    /// Sent for replication, read repair and hinted handoff. The receiver durably merges `set`, a
+    /// delta or a full state, into its replica.
     Write {
         id: MessageId,
         partition: Partition,
         key: ItemKey,
         set: SiblingSet,
-        /// The owner for which the receiver stores this as a stand-in; none when the receiver
-        /// stores it for itself.
+        /// If the receiver is a fallback, the primary for which it must store a hint.
         hint_for: Option<NodeId>,
     },
-    /// A replica answers a `Write` once the state is on its disk, or says why it is not.
+    /// Sent by a replica once a `Write` is durable or has failed.
     WriteAnswer {
         id: MessageId,
         answer: Result<(), Refusal>,
     },
-    /// A node that cannot coordinate a client's write itself hands it to an owner of the item.
+    /// Sent to a replica of the item by a node that cannot coordinate a client's write.
     Forward {
         id: MessageId,
         item: Box<ItemRequest>,
     },
-    /// The node that got a `Forward` returns the response for the client.
+    /// Sent by the coordinator of a `Forward`, with the response for the client.
     ForwardAnswer {
         id: MessageId,
         response: Box<Response>,
     },
-    /// The failure detector asks a peer for a sign of life. The peer replies with a `ProbeAnswer`
-    /// under the same id.
+    /// Sent by the failure detector to check liveness. The peer returns a `ProbeResponse` with the
+    /// same id.
     Probe {
         id: MessageId,
     },
     ProbeAnswer {
         id: MessageId,
     },
-    /// Gossip, first leg: a member sends a summary of what it knows to another one. A node without
-    /// a cluster sends the same to its seeds to find one.
+    /// Sent by a member to start a gossip round, with a digest of its state. A node without a
+    /// cluster sends it to its seeds.
     GossipSummary(Box<Summary>),
-    /// Gossip, second and third leg: the receiver of a summary, and then its sender, send what the
-    /// other one lacks.
+    /// Sent in the second and third steps of a gossip round, with the state that the other side is
+    /// missing.
     GossipNews(Box<News>),
-    /// A node that lacks a module asks a peer that may have it for its bytes.
+    /// Sent by a node that is missing a module, to a peer that may have it.
     FetchModule {
         digest: Digest,
     },
-    /// The peer answers a `FetchModule`. `bytes` is none if it does not have the module.
+    /// Sent in response to `FetchModule`. `bytes` is `None` if the peer does not have the module.
     Module {
         digest: Digest,
         bytes: Option<Bytes>,
     },
-    /// A node asks an owner, a member or itself a [`Question`] of one of the features. Members that
-    /// do not know this message get the form that `format/earlier.rs` describes.
+    /// Sent by a component to a peer, or to its own node, with a feature-specific request. Releases
+    /// before 0.3 get a legacy encoding.
     Ask {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
         question: Box<Question>,
     },
-    /// The node that was asked answers the question that came with this id.
+    /// Sent in response to the `PeerRequest` with this id.
     Answer {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
         answer: Answer,
     },
-    /// First round of a change to the catalog: the node that makes the change asks each member to
-    /// hold these modules durably. The member fetches missing ones from the sender, then answers
-    /// with `Accepted`. See `protocol/cluster/publisher.rs`.
+    /// Sent to all members in phase 1 of a catalog change. The receiver fetches missing modules
+    /// from the sender, and returns `CatalogAck` once they are durable.
     Offer {
         id: MessageId,
         digests: Vec<Digest>,
     },
-    /// Second round of such a change: the node sends the changed part of the catalog. The receiver
-    /// takes it over and answers with `Accepted` once it is on its disk.
+    /// Sent to all members in phase 2 of a catalog change. The receiver merges these entries, and
+    /// returns `CatalogAck` once they are durable.
     Adopt {
         id: MessageId,
         catalog: Box<Catalog>,
     },
-    /// A member has done what the `Offer` or `Adopt` with this id asked for.
+    /// Sent by a member to acknowledge the `OfferModules` or `CatalogUpdate` with this id.
     Accepted {
         id: MessageId,
     },
-    /// A node of an older release cannot read a message, and tells its sender so. It has done
-    /// nothing of what the message asked. `id` is that message's id.
+    /// Sent by an older release that could not decode the message with this id. That message had no
+    /// effect.
     NotUnderstood {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
-        /// The number of the variant of the message that could not be read.
+        /// The variant tag of the undecodable message.
         kind: u32,
-        /// What the operator should do, in words for the log of the receiver.
+        /// Advice for the operator, which the receiver logs.
         why: String,
     },
-    /// A node tells every member that is up how much its own clients have used of what the limits
-    /// of access keys count, since it last did so.
+    /// Sent to all live members with the sender's rate limit usage since its last report.
     Used {
         #[serde(serialize_with = "format::only_since::<4, _, _>")]
         id: MessageId,
         used: Vec<(ShareId, Usage)>,
     },
-    /// The groups of strict tables of one node talk to those of another.
+    /// Sent between the Raft groups of two nodes.
     Strict {
         #[serde(serialize_with = "format::only_since::<5, _, _>")]
         id: MessageId,
@@ -422,8 +416,8 @@ pub enum Message {
 }
 
 impl Message {
-    /// The id under which the sender waits for an answer, if the machine has to report a lost
-    /// message to the waiting part. The senders of all other messages repeat them by themselves.
+    /// Returns the id of a request whose loss must be reported to the waiting component. Returns
+    /// `None` for other messages, whose senders handle retries themselves.
     pub(super) fn awaits(&self) -> Option<MessageId> {
         match self {
             Message::Read { id, .. }
@@ -449,18 +443,18 @@ impl Message {
         }
     }
 
-    /// How many milliseconds are left of the time of the client whose request this is; none for a
-    /// message that does not lose its use with time.
+    /// Returns the time until the client's deadline, or `None` if the message has no deadline.
     pub fn time_left_ms(&self) -> Option<u64> {
         match self {
             Message::Forward { item, .. } => Some(item.timeout_ms),
-            // The other things in it keep their use, however late it is.
+            // Never expire the entire Raft batch: its other messages stay useful however late they
+            // are.
             Message::Strict { message, .. } => message.is_awaited().then_some(u64::MAX),
             _ => None,
         }
     }
 
-    /// Takes the time that the message waited or travelled off its client's time.
+    /// Subtracts queueing or transit time from the timeouts of the client requests in the message.
     pub fn spend(&mut self, by_ms: u64) {
         if broken(Variant::TimeStandsStill) {
             return;
@@ -484,16 +478,16 @@ impl From<GossipMessage> for Message {
     }
 }
 
-/// What a replica answers to a `Read`.
+/// A replica's response to a `Read`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ReadAnswer {
-    /// The whole state; empty when the replica has never stored the item.
+    /// The full state; empty if the replica has never stored the item.
     State(SiblingSet),
     /// The hash of the state, and whether the state is empty.
     Hash { hash: StateHash, is_empty: bool },
 }
 
-/// What a node says about itself in a handshake, with the address that it named.
+/// The identity and advertised address that a node sends in a handshake.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Introduction {
     pub node: NodeId,

@@ -1,23 +1,25 @@
-//! Coordinating a write, as a machine: which nodes store it, which node stands in for which, and
-//! when enough have it (Dynamo, sections 4.5 and 4.6).
+//! The state machine of a sloppy quorum write with hinted handoff (Dynamo, sections 4.5 and 4.6).
 //!
-//! The coordinator has stored the write itself; this machine brings it to the other owners. While
-//! layouts overlap there are several *groups* of owners, one for each layout. Every owner gets the
-//! write, and each group must have W nodes of its own that store it (an older group that is smaller
-//! than W: all its nodes). If an owner is down, fails, or is slow beyond the hedge delay, the next
-//! stand-in gets the write and stores it with a hint that names the owner; where no stand-in is
-//! left, the coordinator keeps the hint itself. Promises: whatever the client was told, every owner
-//! of every group has acknowledged the write durably, or a hint names it on a node that stored the
-//! write durably; the client gets a success only when every group has W durable acknowledgements.
+//! Once the coordinator has stored a write, this state machine replicates it to the other
+//! primaries. During a layout change there is one *replica set* per active layout. Every primary
+//! gets the write, and each set needs W acknowledgements (all of its nodes, for an older set
+//! smaller than W).
+//!
+//! If a primary is down, fails or exceeds the hedge delay, the next fallback stores the write with
+//! a hint. If no fallback is left, the coordinator stores the hint itself.
+//!
+//! Guarantees: the write succeeds only when every replica set has its quorum of durable
+//! acknowledgements. Regardless of the outcome, each primary either acknowledges the write or has a
+//! durable hint on a node that stored it.
 
 use super::id::NodeId;
 use super::sabotage::{Variant, broken};
 
-/// How many groups there are at most: as many as layouts.
+/// Maximum number of replica sets: one per active layout.
 pub const MAX_GROUPS: usize = 8;
 const _: () = assert!(MAX_GROUPS >= super::membership::MAX_LAYOUTS);
 
-/// Some of the groups, a bit each.
+/// A bit mask of replica sets, one bit per active layout.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, Debug)]
 struct Groups(u8);
 
@@ -39,32 +41,32 @@ impl Groups {
     }
 }
 
-/// Where the copy for one owner is.
+/// The progress of replicating a write to one primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Place {
-    /// The owner got the write and has not answered. With `hedged`, a stand-in got it, too.
+    /// Sent to the primary, but not acknowledged. If `hedged`, also sent to a fallback.
     Sent { hedged: bool },
-    /// The owner has the write.
+    /// The primary acknowledged the write.
     Acked,
-    /// A stand-in got the write with a hint, and has not answered.
+    /// Sent to this fallback with a hint, but not acknowledged.
     Standing(NodeId),
-    /// A stand-in has the write, with a hint.
+    /// A fallback stored the write with a hint.
     Hinted,
-    /// The coordinator holds the hint.
+    /// The coordinator stores the hint.
     HintedHere,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Copy {
     primary: NodeId,
-    /// The groups in which this node is an owner.
+    /// The replica sets that this primary belongs to.
     groups: Groups,
     place: Place,
-    /// The stand-in that got the write because the owner is slow.
+    /// The fallback that also got the write because the primary was slow.
     hedge: Option<NodeId>,
 }
 
-/// A copy for each owner of these groups. Where they are is not decided yet.
+/// Returns one entry per distinct primary in the replica sets, with a placeholder status.
 fn copies_for(groups: &[Vec<NodeId>]) -> Vec<Copy> {
     let mut copies: Vec<Copy> = Vec::with_capacity(groups.first().map_or(0, Vec::len));
     for (group, primaries) in groups.iter().enumerate() {
@@ -83,33 +85,33 @@ fn copies_for(groups: &[Vec<NodeId>]) -> Vec<Copy> {
     copies
 }
 
-/// What the coordinator does next.
+/// An action that the coordinator of a quorum write must perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PutAction {
-    /// Give the write to a node, which stores it for itself or for `hint_for`.
+    /// Send the write to `node`, with a hint if it is a fallback for `hint_for`.
     Store { node: NodeId, hint_for: Option<NodeId> },
-    /// Note a hint for this owner in the coordinator's own store.
+    /// Store a hint for this primary on the coordinator.
     HintHere { primary: NodeId },
-    /// Every group has W replicas: the client gets its success.
+    /// Acknowledge the write to the client, because every replica set has its quorum.
     Answer,
-    /// W replicas in each group cannot be reached, or not in time; the smallest group has this
-    /// many.
+    /// Fail the write, because a quorum is unreachable or timed out. `acks` is the lowest count
+    /// among the replica sets.
     Unmet { got: u32 },
 }
 
-/// A write on its way to its replicas.
+/// The coordinator's state for one quorum write.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Put {
     copies: Vec<Copy>,
-    /// How many nodes each group needs.
+    /// The quorum size of each replica set.
     needs: Vec<usize>,
-    /// The unused stand-ins that seem up.
+    /// Unused fallbacks that seem up, in preference order.
     fallbacks: std::collections::VecDeque<NodeId>,
-    /// The stand-ins in use, and the groups in which they count.
+    /// The fallbacks in use, and the replica sets that they count towards.
     standing: Vec<(NodeId, Groups)>,
-    /// The nodes that acknowledged the write, and the groups in which they count.
+    /// The nodes that acknowledged the write, and the replica sets that they count towards.
     acked: Vec<(NodeId, Groups)>,
-    /// The nodes that have yet to answer.
+    /// Nodes that have not responded yet.
     awaited: Vec<NodeId>,
     strict: bool,
     answered: bool,
@@ -117,12 +119,11 @@ pub struct Put {
 }
 
 impl Put {
-    /// Plans a write. Returns the machine, and the owners for which the coordinator must note a
-    /// hint in the same transaction as the write.
+    /// Plans a write coordinated by `me`. Also returns the primaries for which a hint must be
+    /// stored in the same transaction as the local write.
     ///
-    /// `me` coordinates. `groups` are the owners by each layout that writes must reach, the latest
-    /// layout first. `others` are the nodes that may stand in, in the order of preference; owners
-    /// among them are passed over.
+    /// `replica_sets` lists the primaries of each active layout, newest first.
+    /// `fallback_candidates` is in preference order; any primaries in it are skipped.
     pub fn new(
         groups: &[Vec<NodeId>],
         others: impl IntoIterator<Item = NodeId>,
@@ -140,7 +141,7 @@ impl Put {
                 fallbacks.push_back(node);
             }
         }
-        // An older layout may have too few nodes. The latest one makes up for that.
+        // An older layout may have fewer than W nodes. The newest layout still requires the full W.
         let need = |(group, primaries): (usize, &Vec<NodeId>)| match group {
             0 => w,
             _ => w.min(primaries.len()),
@@ -167,8 +168,8 @@ impl Put {
         (put, hints_here)
     }
 
-    /// Decides who stores the copy for each owner. Returns the owners for which the coordinator must
-    /// note a hint.
+    /// Assigns a fallback to each primary that is down. Returns the primaries that need a hint on
+    /// the coordinator.
     fn place_copies(&mut self, me: NodeId, is_up: impl Fn(NodeId) -> bool) -> Vec<NodeId> {
         let is_primary = self.copies.iter().any(|copy| copy.primary == me);
         let mut hints_here = Vec::new();
@@ -194,21 +195,20 @@ impl Put {
             };
         }
         self.fallbacks.retain(|&node| node != me);
-        // The coordinator may be no owner and stand in for none, because the owners came back
-        // meanwhile. No node would fetch its copy then, so it notes a hint for each owner, and the
-        // delivery of hints hands the copy over.
+        // If the primaries have recovered in the meantime, the coordinator is neither primary nor
+        // fallback. Store a hint for each primary, so that hinted handoff removes its row.
         if !is_primary && !stands_in && hints_here.is_empty() {
             hints_here.extend(self.copies.iter().map(|copy| copy.primary));
         }
         hints_here
     }
 
-    /// A stand-in takes an owner's place in its groups.
+    /// Makes `node` count towards the replica sets of the primary at `index`.
     fn stand_in(&mut self, node: NodeId, place: usize) {
         self.standing.push((node, self.copies[place].groups));
     }
 
-    /// The coordinator's own copy is durable: sends out the others.
+    /// Starts replication once the local write is durable.
     pub fn on_stored(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
         for copy in &self.copies {
@@ -224,8 +224,8 @@ impl Put {
                 Place::Acked | Place::Hinted | Place::HintedHere => {}
             }
         }
-        // Too few nodes seem up. Those that seem down are tried all the same, because opinions may
-        // be out of date and a write may be kept on any node.
+        // Too few nodes seem up for a quorum. Also try the primaries that seem down: the failure
+        // detector may be stale, and an extra write is harmless.
         if self.is_hopeless() {
             for copy in &self.copies {
                 if !matches!(copy.place, Place::Acked | Place::Sent { .. }) {
@@ -238,12 +238,12 @@ impl Put {
         actions
     }
 
-    /// Whether this write is over.
+    /// Returns whether no more replica responses are outstanding.
     pub fn is_finished(&self) -> bool {
         self.finished
     }
 
-    /// A node has stored it durably.
+    /// Handles a node's acknowledgement that the write is durable.
     pub fn on_ack(&mut self, node: NodeId) -> Vec<PutAction> {
         let mut actions = Vec::new();
         self.awaited.retain(|&awaited| awaited != node);
@@ -253,7 +253,7 @@ impl Put {
             } else if copy.place == Place::Standing(node) {
                 copy.place = Place::Hinted;
             } else if copy.hedge == Some(node) && copy.place == (Place::Sent { hedged: true }) {
-                // The owner has not answered, but its copy is safe.
+                // The primary has not responded, but its fallback has stored a hint.
                 copy.place = Place::Hinted;
             }
         }
@@ -264,7 +264,7 @@ impl Put {
         actions
     }
 
-    /// A node could not be reached, refused, or could not store it.
+    /// Handles a node that was unreachable or failed to store the write.
     pub fn on_failure(&mut self, node: NodeId) -> Vec<PutAction> {
         let mut actions = Vec::new();
         if !self.awaited.contains(&node) {
@@ -276,10 +276,10 @@ impl Put {
             let lost = match copy.place {
                 Place::Sent { hedged } => {
                     if copy.primary == node && hedged {
-                        // Its stand-in has got the write already.
+                        // The write was already hedged to a fallback.
                         let hedge = copy.hedge.expect("a hedged copy names its fallback");
                         self.copies[place].place = Place::Standing(hedge);
-                        // The stand-in may have failed before the owner did.
+                        // The fallback may have failed before the primary did.
                         !self.awaited.contains(&hedge)
                     } else {
                         copy.primary == node
@@ -296,7 +296,7 @@ impl Put {
         actions
     }
 
-    /// Finds another holder for a copy: the next stand-in, or the coordinator.
+    /// Sends a failed replica write to the next fallback, or stores a local hint if none is left.
     fn replace(&mut self, place: usize, actions: &mut Vec<PutAction>) {
         let primary = self.copies[place].primary;
         match self.fallbacks.pop_front() {
@@ -313,7 +313,7 @@ impl Put {
         }
     }
 
-    /// Some owners are slow: the next stand-ins get a copy each, in addition.
+    /// Hedges the write to one fallback for each primary that has not responded.
     pub fn on_hedge(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
         if self.finished {
@@ -335,8 +335,8 @@ impl Put {
         actions
     }
 
-    /// The client's time is over. The coordinator notes a hint for every owner that has not
-    /// answered; an answer that still arrives does no harm.
+    /// Stores a local hint for every replica write that is unacknowledged at the deadline. Late
+    /// acknowledgements are harmless.
     pub fn on_timeout(&mut self) -> Vec<PutAction> {
         let mut actions = Vec::new();
         if self.finished {
@@ -356,7 +356,7 @@ impl Put {
         actions
     }
 
-    /// The groups in which a node counts once it has the write.
+    /// Returns the replica sets that an acknowledgement from `node` counts towards.
     fn counts_in(&self, node: NodeId) -> Groups {
         if let Some(copy) = self.copies.iter().find(|copy| copy.primary == node) {
             return copy.groups;
@@ -368,14 +368,15 @@ impl Put {
         }
     }
 
-    /// How many nodes of a group have the write, and how many more may.
+    /// Returns the numbers of received and outstanding acknowledgements for a replica set.
     fn count(&self, group: usize) -> (usize, usize) {
         let has = |(_, groups): &&(NodeId, Groups)| groups.has(group);
         let may = |node: &&NodeId| self.counts_in(**node).has(group);
         (self.acked.iter().filter(has).count(), self.awaited.iter().filter(may).count())
     }
 
-    /// Whether some group cannot reach its number with the nodes that got the write.
+    /// Returns whether a replica set would miss its quorum even if all outstanding writes
+    /// succeeded.
     fn is_hopeless(&self) -> bool {
         self.needs.iter().enumerate().any(|(group, &need)| {
             let (have, may) = self.count(group);

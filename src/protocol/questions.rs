@@ -1,16 +1,17 @@
-//! Questions that a node asks other nodes, and itself where it is one of several owners.
+//! Request/response framework for peer requests. A node also sends requests to itself when it is
+//! one of the replicas.
 //!
-//! A question travels as a [`Message::Ask`] under an id, and its answer as a [`Message::Answer`]
-//! under the same id. Each feature describes its questions in its own file, as an `Inquiry`: the
-//! questions and answers, when they are valid, which part of a node answers, and what the asking
-//! part does with the answer, or without one. A new feature needs that file and one line in the
-//! list below.
+//! A request is sent as a [`Message::PeerRequest`] with an id, and its response as a
+//! [`Message::PeerResponse`] with the same id. Each feature implements `PeerRpc` in its own file to
+//! define its request and response types, their validation, the request handler, and the callbacks
+//! for a response or a lost request. A new feature needs only that file and one line in the list
+//! below.
 //!
-//! Promises: each asking part is told exactly once, either the answer to its own question or that
-//! there will be none.
+//! Guarantees: each caller gets exactly one callback, either with the response to its own request
+//! or to report that the request was lost.
 //!
-//! [`Message::Ask`]: super::message::Message::Ask
-//! [`Message::Answer`]: super::message::Message::Answer
+//! [`Message::PeerRequest`]: super::message::Message::PeerRequest
+//! [`Message::PeerResponse`]: super::message::Message::PeerResponse
 
 use std::fmt::Debug;
 
@@ -21,24 +22,25 @@ use super::machine::Machine;
 use super::message::{MessageId, Refusal};
 use super::{changes, exchange, scan};
 
-/// The questions of one feature.
+/// The peer request type of one feature, with its validation, handler and response callbacks.
 pub(super) trait Inquiry: Sized {
-    /// The type of the answers.
+    /// The response type of this request.
     type Answer;
-    /// The part of the asking node that waits for the answer.
+    /// Identifies the component of the sending node that waits for the response.
     type Asker: Clone + Debug;
 
-    /// Whether a sound node could have sent this question. The machines rely on it.
+    /// Returns whether a correct node could have sent this request. The state machines assume that
+    /// this check has passed.
     fn is_well_formed(&self) -> bool;
 
-    /// Whether a sound node could have sent this answer.
+    /// Returns whether a correct node could have sent this response.
     fn is_sound(answer: &Self::Answer) -> bool;
 
-    /// Has this node answer, at once or later. `asker` is the node that asked, and the id of its
-    /// question.
+    /// Handles the request on this node, which responds immediately or later. `sender` is the
+    /// sending node and its request id.
     fn answer(self, machine: &mut Machine, asker: (NodeId, MessageId));
 
-    /// The node `asked` has answered: the part that waits gets the answer.
+    /// Delivers the response from `responder` to the waiting caller.
     fn on_answer(
         machine: &mut Machine,
         asker: Self::Asker,
@@ -46,55 +48,58 @@ pub(super) trait Inquiry: Sized {
         answer: Result<Self::Answer, Refusal>,
     );
 
-    /// The node `asked` will not answer: the part that waits is told so.
+    /// Notifies the waiting caller that `responder` will not respond.
     fn on_lost(machine: &mut Machine, asker: Self::Asker, asked: (NodeId, MessageId));
 }
 
-/// The conversions that the list below makes for each feature's questions.
+/// Conversions from one feature's RPC types to the enums that cover all features. Implemented by
+/// the macro below.
 pub(super) trait Listed: Inquiry {
-    /// Wraps the question and the part that waits for the answer, for the list of all features.
+    /// Wraps the request and its caller in the enums that cover all features.
     fn listed(self, of: Self::Asker) -> (Question, Asker);
 
-    /// Wraps an answer in the same way.
+    /// Wraps a response in the enum that covers all features.
     fn listed_answer(answer: Result<Self::Answer, Refusal>) -> Answer;
 }
 
 macro_rules! inquiries {
     ($($(#[$said:meta])* $name:ident($question:ty) -> $answer:ty,)*) => {
-        /// A question of any feature.
+        /// A peer request, with one variant per feature.
         #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub enum Question {
             $($(#[$said])* $name($question),)*
         }
 
-        /// The answers, in the order of the questions.
+        /// A response to a peer request. The variants are in the same order as the request
+        /// variants.
         #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
         pub enum Answer {
             $($name(Result<$answer, Refusal>),)*
         }
 
-        /// The part of this node that waits for an answer, by feature.
+        /// The local component that waits for a response, with one variant per feature.
         #[derive(Clone, Debug)]
         pub(super) enum Asker {
             $($name(<$question as Inquiry>::Asker),)*
         }
 
         impl Question {
-            /// Whether the question obeys the invariants that the machines rely on.
+            /// Returns whether the request satisfies the invariants that the state machines rely
+            /// on.
             pub fn is_well_formed(&self) -> bool {
                 match self {
                     $(Question::$name(question) => question.is_well_formed(),)*
                 }
             }
 
-            /// The answer of a node that refuses the question.
+            /// Builds the response that rejects this request.
             pub(super) fn refuse(&self, refusal: Refusal) -> Answer {
                 match self {
                     $(Question::$name(_) => Answer::$name(Err(refusal)),)*
                 }
             }
 
-            /// Has this node answer.
+            /// Dispatches the request to its feature's handler.
             pub(super) fn answer(self, machine: &mut Machine, asker: (NodeId, MessageId)) {
                 match self {
                     $(Question::$name(question) => question.answer(machine, asker),)*
@@ -103,7 +108,8 @@ macro_rules! inquiries {
         }
 
         impl Answer {
-            /// Whether the answer obeys the invariants that the machines rely on.
+            /// Returns whether the response satisfies the invariants that the state machines rely
+            /// on.
             pub fn is_well_formed(&self) -> bool {
                 match self {
                     $(Answer::$name(answer) => answer.iter().all(<$question>::is_sound),)*
@@ -112,8 +118,8 @@ macro_rules! inquiries {
         }
 
         impl Asker {
-            /// Hands the answer to the part that waits, or tells it that there will be none. An
-            /// answer to another feature's question counts as none.
+            /// Delivers the response to the caller, or reports the request as lost if the response
+            /// is `None` or belongs to another feature.
             pub(super) fn tell(
                 self,
                 machine: &mut Machine,
@@ -141,13 +147,15 @@ macro_rules! inquiries {
     };
 }
 
-// Add a new feature at the end. Its place is its number on the wire, and an attribute says since
-// which format version it travels: `#[serde(serialize_with = "format::only_since::<6, _, _>")]`.
+// Append new features at the end: the position in this list is the variant index on the wire. An
+// attribute gives the first format version that supports the variant: `#[serde(serialize_with =
+// "format::only_since::<6, _, _>")]`.
 inquiries! {
-    /// Owners ask one another these questions to keep their copies alike.
+    /// Sent between replicas for anti-entropy and other background repair.
     Exchange(exchange::Ask) -> exchange::Answer,
-    /// The coordinator of a page of items asks an owner what it holds of a range of keys.
+    /// Sent by a scan coordinator to read a key range from a replica.
     Scan(scan::Ask) -> scan::Rows,
-    /// The node that serves a reader of changes asks an owner which items of a table changed.
+    /// Sent by the node that serves a change feed reader, to fetch a table's changed items from a
+    /// replica.
     Changes(changes::Question) -> changes::Stretch,
 }

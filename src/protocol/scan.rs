@@ -1,4 +1,5 @@
-//! How owners and their stores go through [ranges](super::range) of items.
+//! Request and response types for scanning key [ranges](super::range) on replicas and in their
+//! stores.
 
 use std::collections::BTreeSet;
 
@@ -12,76 +13,75 @@ use super::questions::Inquiry;
 pub use super::range::{KeyRange, SortKeys};
 use super::siblings::{SiblingSet, StateHash};
 
-/// Some of the buckets of a partition's Merkle tree, see `merkle.rs`.
+/// A subset of the buckets of a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Buckets {
-    /// How many buckets the tree has.
+    /// Total number of buckets in the tree.
     width: u32,
-    /// The wanted buckets, ascending.
+    /// Indexes of the selected buckets, ascending.
     wanted: Vec<u32>,
 }
 
 impl Buckets {
-    /// The `wanted` ones of `width` buckets.
+    /// Creates a filter for the `selected` buckets of a tree with `width` buckets.
     pub fn new(width: u32, wanted: BTreeSet<u32>) -> Self {
         Buckets { width, wanted: wanted.into_iter().collect() }
     }
 
-    /// Whether the item lies in one of these buckets.
+    /// Returns whether `key` hashes to a selected bucket.
     pub fn contain(&self, key: &ItemKey) -> bool {
         let bucket = merkle::bucket_of(key, self.width);
         self.wanted.binary_search(&bucket).is_ok()
     }
 
-    /// Whether a tree can have such buckets.
+    /// Returns whether the width and the number of selected buckets are valid for a Merkle tree.
     pub fn is_well_formed(&self) -> bool {
         let is_width = (1..=merkle::MAX_WIDTH).contains(&self.width);
         is_width && self.wanted.len() <= self.width as usize
     }
 }
 
-/// The coordinator of a page asks an owner what it holds of a range of keys, tombstones included.
+/// Sent by a scan coordinator to read a key range, including tombstones, from a replica.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Ask {
     pub partition: Partition,
     pub range: KeyRange,
-    /// Only items in these buckets; none: all items.
+    /// Restricts the scan to these Merkle buckets. `None` selects all items.
     pub buckets: Option<Buckets>,
-    /// Whether the owner begins at the end of the range and goes back.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// How many items that are not deleted the coordinator wants.
+    /// Maximum number of live (not deleted) items to return.
     pub limit: u32,
-    /// Whether no client waits for the page, so that the owner serves clients first.
+    /// Whether this is a background scan, which yields to client requests.
     pub background: bool,
-    /// Whether the hashes of states are enough, because the coordinator asked another owner for the
-    /// values.
+    /// Whether to return only state hashes, because the coordinator reads the values from another
+    /// replica.
     pub brief: bool,
 }
 
-/// One item of a range, as an owner holds it.
+/// One item in a replica's scan response.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Row {
     pub key: ItemKey,
     pub state: StateHash,
-    /// What the owner stores of the item; none where the hash of its state is enough.
+    /// The item's stored sibling set, or `None` if only hashes were requested.
     pub set: Option<SiblingSet>,
-    /// Until when a read finds the item, in microseconds since the Unix epoch: 0 for a deleted
-    /// item, none for an item without an end.
+    /// Time until which reads return the item, in microseconds since the Unix epoch: 0 if it is
+    /// deleted, `None` if it never expires.
     pub until_us: Option<u64>,
 }
 
-/// An owner's answer: what it holds, from the beginning of the range on.
+/// A replica's response to a scan: its rows from the start of the range.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Rows {
     pub rows: Vec<Row>,
-    /// Whether the owner went through the whole range; if not, it got as far as the last of the
-    /// rows.
+    /// Whether the replica scanned the entire range. If false, it stopped at the last returned row.
     pub done: bool,
 }
 
 impl Inquiry for Ask {
     type Answer = Rows;
-    /// The number of the page that is being made.
+    /// The id of the result page that the coordinator is assembling.
     type Asker = u64;
 
     fn is_well_formed(&self) -> bool {
@@ -115,32 +115,31 @@ impl Inquiry for Ask {
     }
 }
 
-/// Which rows of a partition the store reads, in the order of their keys.
+/// Parameters for scanning a partition's rows in the store, in key order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Scan {
     pub range: KeyRange,
-    /// The scan passes over items in other buckets. It leaves out no other items.
+    /// If set, the scan skips items outside these Merkle buckets, and no others.
     pub buckets: Option<Buckets>,
-    /// Whether the scan begins at the end of the range and goes back.
+    /// Whether to scan in descending key order.
     pub reverse: bool,
-    /// The scan ends after this many rows,
+    /// Maximum number of rows, including tombstones.
     pub max_rows: usize,
-    /// or after this many rows that are not deleted,
+    /// Maximum number of rows that are not deleted.
     pub max_live: usize,
-    /// or after this many bytes of values, but not before the first row.
+    /// The scan stops after this many value bytes, but never before the first row.
     pub max_bytes: usize,
-    /// Whether a row that cannot be read ends the scan, and fails it if it is the first one.
-    /// Otherwise the scan leaves such rows out. The reply to a gapless scan has the hashes of
-    /// states.
+    /// If true, an unreadable row stops the scan, or fails it if it is the first row, and the reply
+    /// includes state hashes. If false, unreadable rows are skipped.
     pub gapless: bool,
-    /// Whether these hashes are enough, where the reply has them.
+    /// Whether to omit the values from a reply that includes state hashes.
     pub brief: bool,
-    /// Whether a client waits for the scan, so that it goes before those of exchanges.
+    /// Whether a client waits for the scan, which then runs before anti-entropy scans.
     pub urgent: bool,
 }
 
 impl Scan {
-    /// Every readable row after this key.
+    /// Creates a scan of all readable rows after `key`.
     pub fn after(key: Option<&ItemKey>, max_rows: usize, max_bytes: usize) -> Self {
         Scan {
             range: KeyRange::after(key),
@@ -155,7 +154,8 @@ impl Scan {
         }
     }
 
-    /// Whether the scan ends with this much.
+    /// Returns whether the given totals reach one of the scan's limits. Always false before the
+    /// first row.
     pub fn is_full(&self, rows: usize, live: usize, bytes: usize) -> bool {
         rows > 0 && (rows >= self.max_rows || live >= self.max_live || bytes >= self.max_bytes)
     }

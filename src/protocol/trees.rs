@@ -1,14 +1,17 @@
-//! A node's Merkle trees: which of them are built, and how they are derived from the rows again and
-//! again.
+//! A node's Merkle trees, and the schedule on which they are rebuilt from the stored rows.
 //!
-//! There is a tree for each partition and each number of replicas that tables have (a *class*). Two
-//! nodes that both own a partition for tables of three replicas may not both own it for tables of
-//! two, so these tables must not share a tree. Promises: a finished tree counts every row of its
-//! partition and class, as far as it was told of changes, and nothing else; trees live in memory,
-//! and are derived from the rows after a start and again once in each interval, so that damaged and
-//! lost rows show; changes that arrive while a partition is being derived are in the result exactly
-//! once. The last promise requires that the store answers about one partition in the order in which
-//! it makes changes.
+//! There is one tree per partition and replication factor (also called a *class*). Two nodes that
+//! share a partition at N = 3 may not share it at N = 2, so tables with different replication
+//! factors cannot share a tree.
+//!
+//! Guarantees:
+//!
+//! - A built tree covers exactly the rows of its partition and replication factor, provided that
+//!   all changes are reported to it.
+//! - Trees are kept in memory. They are built at startup and rebuilt once per interval (a scrub),
+//!   which detects corrupt and lost rows.
+//! - A change that arrives during a build is counted exactly once. This requires that the store's
+//!   replies for a partition arrive in the order in which it applies changes.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -18,70 +21,71 @@ use super::exchange::LogReached;
 use super::id::{ItemKey, Partition, TableId};
 use super::merkle::{self, Sum, Tree};
 
-/// How many replicas the tables of a tree's items have.
+/// The number of replicas (N) of a table, also called its class. Tables with the same N share
+/// Merkle trees.
 pub type Class = u8;
 
-/// The class of items whose table this node does not know. It has no owners.
+/// Placeholder replication factor for items of an unknown table. Such items have no primaries.
 pub const NO_CLASS: Class = 0;
 
-/// How many leaves one request to the store derives at most: it holds up the writer of the
-/// partition's file for a millisecond or so.
+/// Maximum leaves computed per store request. A request blocks the writer of the partition's file
+/// for about a millisecond.
 pub const LEAVES_PER_REQUEST: usize = 256;
-/// How many leaves are derived in a second at most. A million rows take a minute
-/// and a half after a start, in some five percent of one core.
+/// Rate limit on computing leaves. After startup, a million rows take about 90 seconds at 5% of one
+/// core.
 pub const LEAVES_PER_SECOND: u64 = 12_800;
-/// How many leaves are derived at once after a pause, at most: those of a tenth of a second, so
-/// that the node does not make up for a pause all at once.
+/// Capacity of the token bucket for leaves: 100 ms worth, which limits the burst after an idle
+/// period.
 const MAX_ALLOWANCE: i64 = LEAVES_PER_SECOND as i64 / 10;
 
-/// A partition that is being derived.
+/// A Merkle tree build in progress for one partition.
 struct Derivation {
     partition: Partition,
-    /// The trees hold everything up to this key.
+    /// The last key scanned. The partial trees cover all rows up to and including it.
     cursor: Option<ItemKey>,
     trees: BTreeMap<Class, Tree>,
     damaged: u64,
-    /// Whether the classes changed meanwhile, so that the result is of no use.
+    /// Whether replication factors changed during the build, so that its result must be discarded.
     void: bool,
 }
 
-/// The result of a derivation.
+/// The result of building a partition's Merkle trees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Derived {
     pub partition: Partition,
-    /// Rows that cannot be read.
+    /// Number of unreadable rows.
     pub damaged: u64,
-    /// Whether the trees differed from the rows.
+    /// Whether the previous trees differed from the stored rows.
     pub differed: bool,
 }
 
-/// The trees of one node.
+/// The Merkle trees of one node.
 #[derive(Default)]
 pub struct Trees {
     width: u32,
     partitions: u32,
-    /// For each partition that was derived, the trees of the classes that have items.
+    /// The non-empty trees of each fully scanned partition, by replication factor.
     known: BTreeMap<Partition, BTreeMap<Class, Tree>>,
     deriving: Option<Derivation>,
-    /// Whether the store is working on a request.
+    /// Whether a request for leaves is outstanding at the store.
     asked: bool,
-    /// Partitions to derive before the next round.
+    /// Partitions to scan ahead of the regular round.
     urgent: VecDeque<Partition>,
-    /// The next partition of the present round.
+    /// The next partition to scan in the current round.
     next: u32,
     round_begun_ms: u64,
-    /// How many leaves may be derived before time has to pass. This is below zero when an answer
-    /// brought more than were allowed; the following time makes up for that.
+    /// Token bucket that rate-limits leaves. Goes negative when a reply has more leaves than there
+    /// were tokens.
     allowance: i64,
     allowed_ms: u64,
-    /// How far the log of changes has come in the trees; and for single partitions, where that is
-    /// further. Empty before the store has answered.
+    /// The change log position that the trees reflect; empty until the store reports it.
+    /// `last_sequence` overrides it for partitions with later changes.
     reached: Reached,
     changed: BTreeMap<Partition, u64>,
 }
 
 impl Trees {
-    /// Sets the number of partitions of the ring. Before that nothing is derived.
+    /// Sets the ring's partition count. No trees are built until it is set.
     pub fn set_partitions(&mut self, partitions: u32) {
         if self.partitions == partitions {
             return;
@@ -96,13 +100,13 @@ impl Trees {
         };
     }
 
-    /// The store has answered how far its log of changes has come.
+    /// Records the change log position reported by the store.
     pub fn set_reached(&mut self, reached: Reached) {
         self.reached = reached;
     }
 
-    /// The last change that is in each of these partitions' trees, where the store keeps changes.
-    /// The trees contain all earlier changes and no later one.
+    /// Returns the sequence number of the last change in each partition's trees, or `None` if the
+    /// store has no change log. The trees include all earlier changes and no later ones.
     pub fn reached(&self, partitions: impl Iterator<Item = Partition>) -> Option<LogReached> {
         let sequences = partitions.map(|partition| {
             let changed = self.changed.get(&partition).copied();
@@ -112,13 +116,13 @@ impl Trees {
             .then(|| LogReached { log: self.reached.log, sequences: sequences.collect() })
     }
 
-    /// The number of buckets of each tree.
+    /// Returns the number of buckets per tree.
     pub fn width(&self) -> u32 {
         self.width
     }
 
-    /// Tables came, went, or changed their number of replicas. Items may be in another class, so
-    /// every tree is built again.
+    /// Discards all trees so that they are rebuilt. Called when tables are created or dropped or
+    /// change their replication factor, which can move items to another tree.
     pub fn forget_all(&mut self) {
         self.known.clear();
         self.urgent.clear();
@@ -128,36 +132,36 @@ impl Trees {
         }
     }
 
-    /// Whether there are items of this class, in finished trees or those that are being derived.
+    /// Returns whether any built or partially built tree has items with this replication factor.
     pub fn has_class(&self, class: Class) -> bool {
         let deriving = self.deriving.iter().map(|deriving| &deriving.trees);
         self.known.values().chain(deriving).any(|trees| trees.contains_key(&class))
     }
 
-    /// Whether the partition's trees are built.
+    /// Returns whether the partition's trees are built.
     pub fn is_known(&self, partition: Partition) -> bool {
         self.known.contains_key(&partition)
     }
 
-    /// How many partitions' trees are built.
+    /// Returns the number of partitions whose trees are built.
     pub fn known(&self) -> usize {
         self.known.len()
     }
 
-    /// Whether the trees of all partitions are built.
+    /// Returns whether the trees of all partitions are built.
     pub fn all_known(&self) -> bool {
         self.partitions > 0 && self.known.len() == self.partitions as usize
     }
 
-    /// The root and the number of items; none when the partition's trees are not built.
+    /// Returns a tree's root hash and item count, or `None` if the partition's trees are not built.
     pub fn root(&self, partition: Partition, class: Class) -> Option<(Sum, u64)> {
         let trees = self.known.get(&partition)?;
         let tree = trees.get(&class);
         Some(tree.map_or((Sum::default(), 0), |tree| (tree.root(), tree.items())))
     }
 
-    /// The sums of a node's children; zeros where there are no items. None when the trees are not
-    /// built, or have no such node.
+    /// Returns the hashes of a tree node's children, with zero for empty subtrees. Returns `None`
+    /// if the tree is not built or has no such node.
     pub fn children(
         &self,
         partition: Partition,
@@ -167,8 +171,8 @@ impl Trees {
     ) -> Option<Vec<Sum>> {
         match self.known.get(&partition)?.get(&class) {
             Some(tree) => tree.children(level, index),
-            // A tree without items has the same nodes as one with many, so a peer's question must
-            // name a real node here, too.
+            // An empty tree has the same shape as any other, so the node that the peer requested
+            // must still be in range.
             None => {
                 let is_node = level < self.depth() && index < merkle::FANOUT.pow(level);
                 is_node.then(|| vec![Sum::default(); merkle::FANOUT as usize])
@@ -176,7 +180,7 @@ impl Trees {
         }
     }
 
-    /// The sums of all buckets; none when the partition's trees are not built.
+    /// Returns the hashes of all buckets, or `None` if the partition's trees are not built.
     pub fn buckets(&self, partition: Partition, class: Class) -> Option<Vec<Sum>> {
         let tree = self.known.get(&partition)?.get(&class);
         Some(match tree {
@@ -185,18 +189,18 @@ impl Trees {
         })
     }
 
-    /// Sets a partition as built and without rows.
+    /// Marks a partition as built and empty.
     #[cfg(test)]
     pub fn suppose_known(&mut self, partition: Partition) {
         self.known.insert(partition, BTreeMap::new());
     }
 
-    /// The level of the buckets.
+    /// Returns the tree depth, which is the level of the buckets.
     pub fn depth(&self) -> u32 {
         self.width.trailing_zeros() / 4
     }
 
-    /// The partitions and classes that have items, with their number.
+    /// Returns the partition, replication factor and item count of each non-empty tree.
     pub fn present(&self) -> impl Iterator<Item = (Partition, Class, u64)> + '_ {
         self.known.iter().flat_map(|(partition, trees)| {
             trees
@@ -206,7 +210,8 @@ impl Trees {
         })
     }
 
-    /// A row changed.
+    /// Applies a row change to the built tree, and to a build in progress that has already passed
+    /// the key.
     pub fn on_change(&mut self, change: &LeafChange, class: Class) {
         let width = self.width;
         if let Some(logged) = change.logged {
@@ -226,16 +231,18 @@ impl Trees {
         }
     }
 
-    /// Rows of this partition may be damaged: it is derived before its turn.
+    /// Schedules an early scan of a partition that may have corrupt rows.
     pub fn suspect(&mut self, partition: Partition) {
-        // A derivation that is under way may have passed the place already.
+        // Queue the partition even if it is being scanned: the scan may have passed the corrupt row
+        // already.
         if partition.0 < self.partitions && !self.urgent.contains(&partition) {
             self.urgent.push_back(partition);
         }
     }
 
-    /// What to ask the store for next, if it is time: a partition, and the key after which to go
-    /// on. `every_ms` is how often everything is derived.
+    /// Returns the partition to scan next and the key to resume after. Returns `None` if no scan is
+    /// due, one is in flight or the rate limit is reached. All partitions are rescanned every
+    /// `scrub_interval_ms`.
     pub fn next_request(
         &mut self,
         now_ms: u64,
@@ -289,17 +296,18 @@ impl Trees {
         Some(Partition(self.next - 1))
     }
 
-    /// The store could not derive the leaves. The partition is tried again in its turn.
+    /// Abandons the current build after a store error, and queues the partition for a retry.
     pub fn on_failed(&mut self) {
         self.asked = false;
         if let Some(deriving) = self.deriving.take() {
             self.suspect(deriving.partition);
         }
-        // The allowance goes, because a store that always fails would be asked without end.
+        // Drain the token bucket, so that a failing store is not retried in a busy loop.
         self.allowance = self.allowance.min(0);
     }
 
-    /// The store returned leaves. Returns the result once the partition is done.
+    /// Adds scanned leaves to the current build. Returns the result once the partition is complete,
+    /// and `None` until then.
     pub fn on_leaves(
         &mut self,
         leaves: &[Leaf],
@@ -344,7 +352,7 @@ impl Trees {
 fn count(trees: &mut BTreeMap<Class, Tree>, width: u32, change: &LeafChange, class: Class) {
     let tree = trees.entry(class).or_insert_with(|| Tree::new(width));
     tree.change(&change.key, change.before, change.after);
-    // A partition without items takes no memory.
+    // Drop empty trees, so that empty partitions use no memory.
     if tree.items() == 0 && tree.root() == Sum::default() {
         trees.remove(&class);
     }
@@ -390,7 +398,7 @@ mod tests {
 
     #[test]
     fn leaves_keep_to_their_pace_however_slowly_they_come() {
-        // How long the store takes for an answer, and how often the trees are asked for requests.
+        // Each case is a store latency and a polling interval.
         for (answer_ms, tick_ms) in [(0, 10), (1, 1), (3, 3), (25, 10)] {
             let mut trees = Trees::default();
             trees.set_partitions(1 << 20);
@@ -419,7 +427,7 @@ mod tests {
     }
 
     proptest! {
-        /// Changes and derivations in any order lead to the trees of the rows.
+        /// Any interleaving of row changes and scans yields Merkle trees that match the rows.
         #[test]
         fn what_is_known_is_what_is_stored(acts in acts()) {
             let mut trees = Trees::default();

@@ -1,9 +1,10 @@
-//! Refuses operations that a released module would take although they cannot be meant.
+//! Rejects invalid operations that a released built-in module would accept.
 //!
-//! The built-in modules are data of every cluster that uses them: the catalog has their digests, so
-//! their bytes cannot change with the server. An operation that such a module should have refused
-//! is refused here, before the module is called, with the answer that it gives to any bad
-//! operation. Promises: no operation is changed, and only the named module is affected.
+//! Existing catalogs refer to built-in modules by digest, so their bytes cannot change with a
+//! server release. Missing validation is therefore done here, before the module is called, with the
+//! same response as for any invalid operation.
+//!
+//! Guarantees: operations are never modified, and each rule affects only one module.
 
 use std::sync::LazyLock;
 
@@ -12,13 +13,13 @@ use serde_json::{Map, Value};
 use super::registry::built_ins;
 use crate::protocol::catalog::Digest;
 
-/// The digest of the built-in cart.
+/// The digest of the built-in `or-cart` module.
 static OR_CART: LazyLock<Option<Digest>> = LazyLock::new(|| {
     let cart = built_ins().iter().find(|(name, _)| *name == "or-cart");
     cart.map(|(_, bytes)| Digest::of(bytes))
 });
 
-/// The reason why an operation is refused that this module would take.
+/// Returns the reason for rejecting `operation`, or `None` if it may be passed to the module.
 pub fn refusal(module: Digest, operation: &[u8]) -> Option<&'static str> {
     let has_null = operation.windows(4).any(|text| text == b"null");
     if !has_null || Some(module) != *OR_CART {

@@ -1,18 +1,18 @@
-//! Newer editions of the built-in modules, for those that have changed since their release.
+//! Substitutes newer builds for built-in modules that have changed since their first release.
 //!
-//! The digests of built-in modules are in the catalog of every cluster, and nodes of earlier
-//! releases run the released bytes (`reconcilers/prebuilt/released/`, which never changes). So a
-//! built-in keeps its digest, and a request for its bytes gets the released ones, but the node runs
-//! the last edition under that digest. Promises: an edition and the released bytes read each
-//! other's states, and both give the results that clients are promised, so that releases can be
-//! mixed and a cluster can go back.
+//! Every catalog refers to built-in modules by digest, and older nodes run the released binaries,
+//! which never change. A built-in therefore keeps its digest, and downloads return the released
+//! binary, but this node executes the latest build under that digest.
+//!
+//! Guarantees: the latest and released builds can read each other's states and both give the
+//! documented results, so mixed-version clusters and downgrades work.
 
 use std::sync::LazyLock;
 
 use super::registry::{NEWEST, built_ins};
 use crate::protocol::catalog::Digest;
 
-/// The newest editions by the digests that the built-ins are known by.
+/// The latest build of each changed built-in module, keyed by its released digest.
 static BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
     let released = built_ins().iter();
     let newest = |name: &str, bytes: &[u8]| {
@@ -22,7 +22,7 @@ static BY_DIGEST: LazyLock<Vec<(Digest, &[u8])>> = LazyLock::new(|| {
     released.filter_map(|(name, bytes)| Some((Digest::of(bytes), newest(name, bytes)?.1))).collect()
 });
 
-/// The bytes that run for the module with this digest, if those are not its own.
+/// Returns the updated binary to execute for `digest`, or `None` if the module has no update.
 pub fn newest(digest: Digest) -> Option<&'static [u8]> {
     let found = BY_DIGEST.iter().find(|(known, _)| *known == digest);
     found.map(|(_, newest)| *newest)
@@ -39,8 +39,8 @@ mod tests {
     use crate::protocol::siblings::Version;
     use crate::wasm::{Sandbox, SandboxLimits, run_now};
 
-    /// An empty custom section: with it the released bytes count as another module, and run as they
-    /// are.
+    /// Appending this section changes a module's digest, so that the released binary runs instead
+    /// of its update.
     const SAYS_NOTHING: &[u8] = &[0, 2, 1, b'x'];
 
     struct Editions {
@@ -62,8 +62,8 @@ mod tests {
             Editions { newest: newest.digest(), released: released.digest(), sandbox }
         }
 
-        /// Folds states, and applies an operation under a dot, by name if it has one.
-        /// Returns the state and its view.
+        /// Merges `states`, then applies an operation with the given dot and optional idempotency
+        /// key. Returns the new state and its rendered view.
         fn apply(
             &self,
             module: Digest,
@@ -106,8 +106,8 @@ mod tests {
         }
     }
 
-    /// Two nodes carry out one operation, the first also a later one. A node of the release before
-    /// folds everything and continues with it, and then so does one of this release.
+    /// Two nodes apply the same operation, and the first also applies a later one. The released
+    /// build then merges and extends the states, followed by the latest build.
     #[test]
     fn editions_read_what_the_released_modules_made_and_the_other_way_round() {
         for (name, again, more, both, once) in [
@@ -134,7 +134,8 @@ mod tests {
             assert_eq!(view, once, "{name}");
             let (_, view) = editions.apply(released, &[&old, &state], (again, None), (3, 2));
             assert!(!view.is_empty());
-            // An operation that the state knows changes nothing, wherever it comes again.
+            // Retrying an operation that the state already contains has no effect, even on another
+            // node.
             let (_, view) = editions.apply(newest, &[&state], (again, Some(7)), (4, 1));
             assert_eq!(view, once, "{name}");
         }

@@ -1,10 +1,10 @@
-//! The law check of modules. Its engine is the crate `kinfold-laws`, which module authors use in
-//! their own tests, too; this file connects it to the sandbox.
+//! Runs the law check (property tests of a module's merge function) in the sandbox. The checker
+//! itself is the `kinfold-laws` crate, which module authors also use in their tests.
 //!
-//! Promises: the check runs the module as nodes do, each call in a fresh instance and under the
-//! limits of a fold. A check burns at most `MAX_CHECK_FUEL` in all: a module that uses up its limit
-//! in every fold gets fewer cases, instead of hours of this node, and its report says so. The same
-//! goes for a module that takes longer than its fuel says, see `patience.rs`.
+//! Guarantees: the module runs as in production, with a fresh instance and the normal limits for
+//! each call. A check consumes at most `MAX_CHECK_FUEL` in total, so an expensive module gets fewer
+//! test cases instead of occupying the node for hours, and the report says so. Exceeding the
+//! wall-clock timeout has the same effect.
 
 use std::ops::ControlFlow;
 
@@ -28,15 +28,15 @@ mod mistakes;
 #[cfg(test)]
 mod tests;
 
-/// How many cases an upload is checked with: about a second for the built-ins.
+/// The number of test cases run for an upload. This takes about a second for the built-in modules.
 pub const DEFAULT_CASES: u64 = 1_000;
-/// How much fuel one check may burn in all, some 20 seconds' worth. A check of more cases than
-/// [`DEFAULT_CASES`] may burn more in proportion.
+/// The total fuel budget of one check, about 20 seconds of CPU time. It scales up for checks with
+/// more than [`DEFAULT_CASES`] cases.
 const MAX_CHECK_FUEL: u64 = 20_000_000_000;
-/// The largest output during a check: a table's usual limit.
+/// The output size limit during a check, equal to a table's default limit.
 pub const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// The catalog's record of a verdict.
+/// Converts a law check's verdict to the form stored in the catalog.
 pub fn lawfulness(verdict: &Verdict) -> Lawfulness {
     match verdict {
         Verdict::NoCounterexample { cases } => Lawfulness::NoCounterexample { cases: *cases },
@@ -48,8 +48,8 @@ pub fn lawfulness(verdict: &Verdict) -> Lawfulness {
     }
 }
 
-/// Searches for a counterexample. It calls `progress` now and then with the number of cases that
-/// are done; `progress` may end the search.
+/// Searches for a counterexample to the merge laws. Periodically calls `progress` with the number
+/// of completed cases; the callback can stop the search.
 pub fn check(
     sandbox: &Sandbox,
     loaded: &Loaded,
@@ -67,7 +67,7 @@ pub fn check(
     kinfold_laws::check(&module, samples, settings, progress)
 }
 
-/// Tries the laws on these siblings alone.
+/// Checks the merge laws on the given siblings only.
 pub fn check_siblings(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) -> Verdict {
     let module =
         Module { sandbox, loaded, fuel_before: loaded.figures().fuel, max_fuel: MAX_CHECK_FUEL };
@@ -77,7 +77,8 @@ pub fn check_siblings(sandbox: &Sandbox, loaded: &Loaded, siblings: &[Sibling]) 
     }
 }
 
-/// The fold of some siblings; none when the item is deleted. A single sibling is its own fold.
+/// Merges `siblings`. Returns `None` if the result is a deletion. A single sibling is returned
+/// unchanged.
 pub fn fold(
     sandbox: &Sandbox,
     loaded: &Loaded,
@@ -95,7 +96,7 @@ pub fn fold(
     }
 }
 
-/// A module in the sandbox.
+/// Adapts a sandboxed module to the law checker's `Subject` trait.
 struct Module<'a> {
     sandbox: &'a Sandbox,
     loaded: &'a Loaded,
@@ -113,12 +114,12 @@ fn failure(failure: Failure) -> kinfold_laws::Failure {
         Failure::OutOfMemory { .. } => Of::Limit(Limit::Memory, text),
         Failure::OutOfStack => Of::Limit(Limit::Stack, text),
         Failure::OutputTooLarge { .. } => Of::Limit(Limit::Output, text),
-        // Both depend on this machine: on its clock, and on its room for instances.
+        // These failures depend on the host's speed and load, so they are not law violations.
         Failure::OutOfTime { .. } | Failure::Busy => Of::Unavailable(text),
     }
 }
 
-/// Whether another call may begin.
+/// Returns an error if the check has timed out or been cancelled.
 fn is_wanted() -> Result<(), kinfold_laws::Failure> {
     match patience::is_over() {
         true => Err(kinfold_laws::Failure::Unavailable("the check is over".to_owned())),
@@ -126,7 +127,7 @@ fn is_wanted() -> Result<(), kinfold_laws::Failure> {
     }
 }
 
-/// The engine's dots get actors of sixteen bytes, like those of the store.
+/// Converts a law checker's dot, padding or truncating its actor id to the store's 16 bytes.
 fn guest_dot(dot: &Dot) -> dot::Dot {
     let mut actor = [0; 16];
     let length = dot.actor.len().min(16);
@@ -200,7 +201,8 @@ impl Subject for Module<'_> {
         };
         let applied = self.sandbox.apply(self.loaded, &call(item), state, &operation);
         if let Err(Failure::Refused(_)) = &applied {
-            // A node asks this, too.
+            // Validate the rejected operation, as a node does, so that the check covers that call
+            // too.
             self.sandbox.fault_of(self.loaded, &operation.body).map_err(failure)?;
         }
         applied.map(Vec::from).map_err(failure)

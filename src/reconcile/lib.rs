@@ -1,23 +1,25 @@
-//! Runs the modules that fold siblings: this crate has the port that machines use, and the checks
-//! that an operator's upload goes through.
+//! Runs the WebAssembly modules that merge siblings (concurrent versions of an item), and validates
+//! uploaded modules.
 //!
-//! - [`wasm`]: the sandbox, and the threads that run guests in it;
-//! - [`registry`]: stores the bytes of modules, and checks uploads;
-//! - [`trial`]: tries modules, apart from those that serve;
-//! - [`amendments`]: refuses what built-in modules should have refused;
-//! - [`editions`]: newer editions of the built-in modules;
-//! - [`laws`]: searches for a counterexample to the laws that every fold must keep;
-//! - [`patience`]: limits how long such work may take, and ends it when its client has gone;
-//! - [`quarantine`]: does not run what has failed before;
-//! - [`stand_ins`]: asks other versions of a module about items that the current one refuses;
-//! - [`sharing`]: does equal folds once;
-//! - [`native`]: the simulator's guests, without WebAssembly.
+//! The node submits requests through the [`ModuleRunner`] trait. A worker pool implements it on top
+//! of the sandbox, and several wrappers add request coalescing, quarantine and version fallback.
 //!
-//! Promises of every [`Guests`]: a request is answered exactly once; the same request to the same
-//! module gives the same answer on every node, unless the wall-clock backstop cuts it short; a
-//! guest that fails leaves its own request without a result and affects nothing else.
+//! - [`wasm`]: the sandbox and its worker threads;
+//! - [`registry`]: stores module binaries and validates uploads;
+//! - [`dry_run`]: runs candidate modules in a separate sandbox;
+//! - [`extra_validation`]: rejects invalid operations that released built-in modules accept;
+//! - [`built_in_updates`]: newer builds of the built-in modules;
+//! - [`laws`]: property-tests merges for commutativity, associativity and idempotence;
+//! - [`cancellation`]: stops a check on timeout or client disconnect;
+//! - [`quarantine`]: circuit breakers for failing items and modules;
+//! - [`version_fallback`]: tries other versions of a module on items that the current one rejects;
+//! - [`single_flight`]: coalesces identical merges;
+//! - [`native`]: native Rust reconcilers for the simulator.
+//!
+//! Every [`ModuleRunner`] guarantees that each request gets exactly one response, that the same
+//! request to the same module gives the same response on every node unless it hits the wall-clock
+//! timeout, and that a module failure affects only its own request.
 
-// The crates that this one builds on.
 use kinfold_base::{clock, held};
 use kinfold_protocol as protocol;
 
@@ -39,30 +41,31 @@ pub mod stand_ins;
 pub mod trial;
 pub mod wasm;
 
-/// Takes a guest's answer, and the fuel that it took. It is called on a thread of the sandbox.
+/// Receives a module's response and the fuel that it consumed. Called on a sandbox worker thread.
 pub type Done = Box<dyn FnOnce(GuestReply, u64) + Send>;
 
-/// Runs guests.
+/// Executes requests to WebAssembly modules.
 pub trait Guests: Send + Sync + 'static {
-    /// Runs a request, away from the threads that serve clients. A sandbox whose queue is full
-    /// answers [`GuestReply::Overloaded`] at once.
+    /// Runs a request off the threads that serve clients. Responds immediately with
+    /// [`ModuleResponse::Overloaded`] if the queue is full.
     fn submit(&self, request: GuestRequest, done: Done);
 
-    /// The known troubles of modules.
+    /// Returns the failure and quarantine status of each module that has failed.
     fn troubles(&self) -> BTreeMap<Digest, Trouble> {
         BTreeMap::new()
     }
 }
 
-/// What one module has done on this node since it was loaded.
+/// A module's execution statistics on this node since it was loaded.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct ModuleFigures {
-    /// Requests that ran: each folds, applies or renders, or does several of these.
+    /// The number of executed requests. Each merges siblings, applies an operation, renders a
+    /// state, or does several of these.
     pub folds: u64,
-    /// How many of them gave no result, because the module failed or refused a value.
+    /// The number of requests in which the module failed or rejected a value.
     pub failures: u64,
-    /// In how many of these the module refused a value.
+    /// The number of `failures` in which the module rejected a value.
     pub refusals: u64,
-    /// Fuel that its calls burnt, about one unit for each instruction.
+    /// Total fuel consumed, at about one unit per WebAssembly instruction.
     pub fuel: u64,
 }

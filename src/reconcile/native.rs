@@ -1,13 +1,13 @@
-//! The simulator's guests: without WebAssembly, threads or a clock.
+//! Native Rust reconcilers for the simulator, which need no WebAssembly, threads or clock.
 //!
-//! There are two reconcilers. [`COUNTER`] is the digest of a counter: an operation adds the whole
-//! number in its body, and the view of a state is the sum. Any other digest is a set of lines: the
-//! fold is their union, sorted, each line ended by a newline, an operation adds its body as lines,
-//! and the view of a state is the state. So a checker sees in a value which writes went into it.
+//! [`COUNTER_DIGEST`] selects a counter: an operation adds the integer in its body, and the view is
+//! the sum. Any other digest selects a set of lines: a merge is the sorted union, with each line
+//! terminated by a newline, an operation adds the lines in its body, and the view is the state
+//! itself. A checker can thus see which writes contributed to a value.
 //!
-//! Promises: the same request gives the same answer; the answer comes before `submit` returns; both
-//! are lawful in the sense of `kinfold-laws`, tombstones contribute nothing, and only tombstones
-//! leave the item deleted.
+//! Guarantees: responses are deterministic and are delivered before `submit` returns. Both
+//! reconcilers satisfy the merge laws of `kinfold-laws`. Tombstones contribute nothing, and the
+//! result is a deletion only if all siblings are tombstones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,15 +17,15 @@ use super::{Done, Guests};
 use crate::protocol::catalog::Digest;
 use crate::protocol::effect::{GuestReply, GuestRequest, Operation, View};
 
-/// The digest of the counter.
+/// The module digest that selects the native counter.
 pub const COUNTER: Digest = Digest([0x63; 32]);
 
-/// Folds sets of lines, and counters.
+/// A module runner with two native reconcilers: a set of lines and a counter.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct NativeGuests;
 
 impl NativeGuests {
-    /// The answer to a request.
+    /// Executes a request synchronously.
     pub fn answer(request: &GuestRequest) -> GuestReply {
         if request.digest == COUNTER {
             return count(request);
@@ -61,17 +61,17 @@ impl Guests for NativeGuests {
     }
 }
 
-/// What a counter's actors have added, by actor.
+/// A counter's state: the contribution of each actor.
 type Sums = BTreeMap<String, Sum>;
 
-/// An actor's operations on an item follow one another, so the later of two such sums includes the
-/// earlier.
+/// One actor's contribution to a counter. An actor's operations on an item are sequential, so a
+/// later total supersedes an earlier one.
 #[derive(Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Sum {
-    /// The counter of its last operation.
+    /// The dot counter of the actor's latest operation.
     counter: u64,
     sum: i64,
-    /// The amounts that it added under names. No run is long enough for any to be forgotten.
+    /// The amount added under each idempotency key. Simulations are too short to need eviction.
     named: BTreeMap<u64, i64>,
 }
 
@@ -120,8 +120,8 @@ fn count(request: &GuestRequest) -> GuestReply {
     }
 }
 
-/// Applies one operation as `pn-counter` does: an operation that the state knows changes nothing,
-/// and if several actors have counted it, all but the lowest take theirs back.
+/// Applies an operation like `pn-counter` does. A known idempotency key is ignored. If several
+/// actors applied the same key, all but the lowest actor retract their amount.
 fn add(sums: &mut Sums, actor: String, operation: &Operation, amount: i64) {
     let knows = |sum: &Sum| operation.name.is_some_and(|name| sum.named.contains_key(&name));
     if sums.values().any(knows) {
@@ -137,7 +137,7 @@ fn add(sums: &mut Sums, actor: String, operation: &Operation, amount: i64) {
     entry.named.extend(operation.name.map(|name| (name, amount)));
 }
 
-/// The sum over all actors, in which each name counts once.
+/// Returns the sum over all actors, counting each idempotency key once.
 fn total(sums: &Sums) -> i64 {
     let mut known = BTreeSet::new();
     let names = sums.values().flat_map(|sum| &sum.named);
@@ -146,7 +146,7 @@ fn total(sums: &Sums) -> i64 {
     sums.values().map(|sum| sum.sum).sum::<i64>() - again
 }
 
-/// Reads a counter's state; none when the bytes are not one.
+/// Parses a counter's state. Returns `None` if it is malformed.
 fn parse(state: &[u8]) -> Option<Sums> {
     let text = std::str::from_utf8(state).ok()?;
     text.lines()
@@ -167,7 +167,7 @@ fn parse(state: &[u8]) -> Option<Sums> {
         .collect()
 }
 
-/// All the lines of these values, sorted, each once.
+/// Returns the sorted, deduplicated union of the lines in `values`.
 fn union<'a>(values: impl Iterator<Item = &'a [u8]>) -> Bytes {
     let lines: BTreeSet<&[u8]> = values
         .flat_map(|value| value.split(|byte| *byte == b'\n'))
@@ -245,8 +245,7 @@ mod tests {
                 .zip(siblings)
                 .map(|(number, one)| sibling(number, one.value.clone().map(Bytes::from)))
                 .collect();
-            // One version needs no merging and is answered as it is; the laws
-            // ask what its fold is.
+            // The runner returns a single sibling unchanged, so duplicate it to force a real merge.
             if let [only] = &siblings[..] {
                 siblings.push(only.clone());
             }

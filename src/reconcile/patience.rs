@@ -1,12 +1,11 @@
-//! Limits work on a module by the clock, and ends it when its client has gone.
+//! Thread-local timeout and cancellation for long-running module checks.
 //!
-//! Fuel limits what a module does, but not how long that takes: a compiler has bugs, and a machine
-//! may be busy. A law check runs thousands of calls for one upload, so it is limited by the clock
-//! as well, and it ends when the client that sent the module has gone.
+//! Fuel bounds the instructions that a module executes, but not the elapsed time: the compiler may
+//! have bugs and the host may be busy. A law check makes thousands of calls per upload, so it also
+//! has a wall-clock timeout and is cancelled when the uploading client disconnects.
 //!
-//! Promises: within [`while_wanted`] this thread begins no call of a module after the end, and a
-//! call that is under way then is cut short within half a second. Not promised: that compiling a
-//! module ends early.
+//! Guarantees: inside [`run_cancellable`], no module call starts after cancellation, and a running
+//! call is interrupted within half a second. Compilation cannot be interrupted.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,8 +13,8 @@ use std::time::Duration;
 
 use crate::clock::Stopwatch;
 
-/// How long the check of one upload may take: three times as long as a module needs on an
-/// idle machine to burn all the fuel that a check has.
+/// Timeout for checking one upload: three times as long as an idle host needs to exhaust a check's
+/// fuel budget.
 pub const MAX_CHECK_TIME: Duration = Duration::from_secs(60);
 
 struct Patience {
@@ -35,13 +34,14 @@ thread_local! {
     static PATIENCE: RefCell<Option<Patience>> = const { RefCell::new(None) };
 }
 
-/// Does the work. [`is_over`] says when its time is over or it is no longer wanted.
+/// Runs `work` in a scope in which [`is_cancelled`] becomes true once `timeout` elapses or
+/// `should_continue` returns false.
 pub fn while_wanted<T>(
     limit: Duration,
     is_wanted: impl Fn() -> bool + 'static,
     work: impl FnOnce() -> T,
 ) -> T {
-    // The limit is also removed when the work panics, since the thread goes on to other work.
+    // Clear the scope even if `work` panics, because the thread is reused.
     scopeguard::defer!(PATIENCE.set(None));
     PATIENCE.set(Some(Patience {
         begun: Stopwatch::start(),
@@ -51,7 +51,8 @@ pub fn while_wanted<T>(
     work()
 }
 
-/// Whether this thread should end its present work. Never true outside [`while_wanted`].
+/// Returns true if this thread's current work has timed out or been cancelled. Always false outside
+/// [`run_cancellable`].
 pub fn is_over() -> bool {
     PATIENCE.with_borrow(|patience| patience.as_ref().is_some_and(|patience| patience.is_over()))
 }

@@ -1,21 +1,24 @@
-//! Keeps a failing module from burning fuel for nothing.
+//! In-memory circuit breakers that stop failing modules from wasting CPU time.
 //!
-//! A node has two memories for this, which last until it stops. The first is about *items* whose
-//! siblings made a module fail: the same siblings are not folded again for a while, and neither is
-//! an item that failed with several sets of siblings in a row, unless it has fewer of them. The
-//! second is about *modules* that fail on many items of a table: such a module is quarantined for
-//! that table, and requests for it are refused at once with the reason. From time to time one fold
-//! is let through as a probe; a few successful ones in a row end the quarantine.
+//! There are two levels. An *item* whose siblings make a module fail backs off: the same siblings
+//! are not merged again for a while. After consecutive failures with several sibling sets, the
+//! backoff applies to any set that is not smaller. A *module* that fails on many items of a table
+//! is quarantined for that table, and its requests fail immediately with the reason. Occasionally
+//! one request is admitted as a probe, and several consecutive successful probes lift the
+//! quarantine.
 //!
-//! Promises: an item that makes a module fail, however often clients read it, does not put the
-//! module in quarantine for other items; another digest is another module, so that an upload or a
-//! rollback ends the matter at once; reads, operations and checks of values are counted apart, so
-//! that failing operations do not stop reads; however many values of an item are refused before
-//! they are stored, the next one is checked, too; the decision is a pure function of the requests,
-//! their results and the time. Requests that wait for room (`Overloaded`) or for their module
-//! (`Missing`) do not count. A module that refuses a value or an operation, or declines to decide,
-//! has answered: that never puts it in quarantine. An item whose values are refused waits like one
-//! that fails, because the same values are refused again.
+//! Guarantees:
+//!
+//! - A single failing item never quarantines a module, however often it is read.
+//! - State is kept per digest, so an upload or rollback takes effect immediately.
+//! - Merges, operations and write validations are tracked separately, so failing operations do not
+//!   block reads.
+//! - Rejected writes never prevent the item's next write from being validated.
+//! - Decisions are a pure function of the requests, their results and the time.
+//! - Requests that did not run (`Overloaded`, `Missing`) are ignored.
+//! - Rejecting a value or operation, or leaving a conflict unresolved, never quarantines a module.
+//!   An item whose stored values are rejected still backs off, because they would be rejected
+//!   again.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -31,42 +34,41 @@ use crate::protocol::time::Now;
 #[cfg(test)]
 mod tests;
 
-/// How many modules are remembered, for each table anew: as many as the sandbox loads. If there are
-/// more, those that were quiet longest are forgotten.
+/// Maximum number of circuit breakers, equal to the sandbox's limit on loaded modules. A module
+/// counts separately for each table. The least recently used breaker is evicted.
 pub const MAX_MODULES: usize = 1_024;
-/// How many items each module is judged by: the last ones that it ran for.
+/// The size of the sliding window: the number of most recent items over which a module's failure
+/// rate is computed.
 pub const JUDGED_ITEMS: usize = 64;
-/// How long an item counts for that, in milliseconds.
+/// How long an item's outcome stays in the sliding window.
 pub const JUDGED_MS: u64 = 300_000;
-/// On how many items a module must have failed, each at its last request, before it is quarantined.
-/// They must also be half of those it is judged by.
+/// Minimum number of items whose latest request failed before a module is quarantined. They must
+/// also make up at least half of the sliding window.
 pub const QUARANTINE_ITEMS: usize = 8;
-/// How many failing items are remembered for each module; if there are more, the oldest are
-/// forgotten.
+/// Maximum number of failing items tracked per module. The oldest is evicted.
 pub const MAX_FAILING_ITEMS: usize = 256;
-/// How often the same siblings may fail before they wait.
+/// The number of failures after which an item's previously failed inputs are subject to backoff.
 pub const TRIES: u32 = 2;
-/// After how many failures in a row an item waits, whatever its siblings are.
+/// The number of consecutive failures after which an item backs off even for new sibling sets.
 pub const STRIKES: u32 = 6;
-/// How many sets of siblings are remembered for a failing item.
+/// Maximum number of failed input hashes stored per item.
 const MAX_SETS: usize = 4;
-/// How long a failing item waits at first, and at most, in milliseconds. Each further failure
-/// doubles the wait.
+/// Initial backoff for a failing item. It doubles with each failure, up to [`MAX_ITEM_BACKOFF_MS`].
 pub const ITEM_WAIT_MS: u64 = 1_000;
 pub const MAX_ITEM_WAIT_MS: u64 = 30_000;
-/// How long a quarantine lasts until the first probe, and the longest wait between two probes, in
-/// milliseconds. Each failed probe doubles the wait.
+/// Delay before the first probe of a quarantined module. It doubles with each failed probe, up to
+/// [`MAX_PROBE_BACKOFF_MS`].
 pub const PROBE_WAIT_MS: u64 = 1_000;
 pub const MAX_PROBE_WAIT_MS: u64 = 60_000;
-/// How long a probe is left to other items before an item that is known to fail may be one.
+/// Extra delay before an item that is known to fail may serve as the probe, so that other items get
+/// priority.
 const PROBE_PATIENCE_MS: u64 = 2_000;
-/// How long a probe may take before another is let through.
+/// How long a probe may be in flight before another is admitted.
 const PROBE_LOST_MS: u64 = 30_000;
-/// How many probes in a row must succeed.
+/// The number of consecutive successful probes that lifts a quarantine.
 pub const PROBES: u32 = 3;
 
-/// The kind of work: reads and stored folds, operations, or checks of values that are not stored
-/// yet.
+/// The kind of module call. Each kind has its own circuit breaker.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Lane {
     Fold,
@@ -74,7 +76,7 @@ enum Lane {
     Check,
 }
 
-/// What the quarantine needs to know of a request.
+/// The properties of a module request on which quarantine decisions are based.
 #[derive(Clone, Debug)]
 pub struct Case {
     digest: Digest,
@@ -88,11 +90,11 @@ pub struct Case {
 }
 
 impl Case {
-    /// Describes a request. This is cheap, since it does not read any value.
+    /// Summarizes a request. This is cheap, because sibling values are not hashed.
     pub fn of(request: &GuestRequest) -> Self {
         let mut set = DefaultHasher::new();
         for sibling in &request.siblings {
-            // A dot always names the same version of an item.
+            // A dot uniquely identifies a version of an item, so the value need not be hashed.
             let size = sibling.version.value.as_ref().map(|value| value.len());
             (sibling.dot, size).hash(&mut set);
         }
@@ -123,12 +125,12 @@ impl Case {
 struct Failing {
     failures: u32,
     sets: VecDeque<u64>,
-    /// The fewest siblings with which it failed.
+    /// The smallest number of siblings with which the item has failed.
     fewest: usize,
     wait_until_ms: u64,
     last_ms: u64,
     error: String,
-    /// Whether the module answered, and refused the item's values.
+    /// True if the module rejected the item's values, false if it trapped or exceeded a limit.
     is_refused: bool,
 }
 
@@ -138,7 +140,7 @@ struct Quarantine {
     failed_probes: u32,
     good_probes: u32,
     next_probe_ms: u64,
-    /// When the present probe began.
+    /// The start time of the probe in flight, if any.
     probing_ms: Option<u64>,
 }
 
@@ -156,7 +158,7 @@ impl Quarantine {
 
 #[derive(Debug, Default)]
 struct Record {
-    /// The items it is judged by, oldest first: each with its hash, whether it succeeded, and when.
+    /// The sliding window of `(item hash, succeeded, time in ms)`, oldest first.
     judged: VecDeque<(u64, bool, u64)>,
     failing: BTreeMap<u64, Failing>,
     quarantine: Option<Quarantine>,
@@ -174,43 +176,44 @@ pub struct LastFailure {
     pub key: ItemKey,
 }
 
-/// The trouble of a module on this node.
+/// A module's failure and quarantine status on this node.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Trouble {
-    /// When it was quarantined, in microseconds since the Unix epoch.
+    /// When the module was quarantined, in microseconds since the Unix epoch; `None` if it is not
+    /// quarantined.
     pub quarantined_since_us: Option<u64>,
     pub last_failure: Option<LastFailure>,
-    /// How many items wait because their siblings make it fail.
+    /// The number of items in backoff because their siblings make the module fail.
     pub failing_items: u64,
-    /// How many requests were answered without running the module.
+    /// The number of requests that failed fast without running the module.
     pub spared: u64,
-    /// The last failure of each item that the module refuses and another version of it takes.
+    /// The last failure of each item that this module version rejects but another version accepts.
     pub regressed: Vec<LastFailure>,
 }
 
-/// The decision about a request.
+/// A circuit breaker's decision on whether to run a request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Admission {
     Run {
         probe: bool,
     },
-    /// The request is answered at once, without running the module.
+    /// Fail fast with this response, without running the module.
     Spare(GuestReply),
 }
 
-/// The result of a request that was let through.
+/// The outcome of a request that the circuit breaker admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Fared<'a> {
     Well,
-    /// The module refused the item's values.
+    /// The module rejected the item's values.
     Refused(&'a str),
     Badly(&'a str),
-    /// The module was not run after all.
+    /// The module did not run, for example because the queue was full.
     Not,
 }
 
 impl<'a> Fared<'a> {
-    /// The result, by the module's answer.
+    /// Classifies a module's response.
     pub fn of(reply: &'a GuestReply) -> Self {
         match reply {
             GuestReply::Done { .. } | GuestReply::Unresolved | GuestReply::BadOperation { .. } => {
@@ -223,17 +226,17 @@ impl<'a> Fared<'a> {
     }
 }
 
-/// What a record is about. A module is judged by each table on its own: bad values from one table's
-/// clients must not stop the folds of another table.
+/// Identifies a circuit breaker by module, call kind and table, so that bad values in one table
+/// cannot block merges in another.
 type Place = (Digest, Lane, Arc<str>);
 
-/// The memories of all modules.
+/// The circuit breakers of all modules on this node.
 #[derive(Debug, Default)]
 pub struct Ward {
     records: BTreeMap<Place, Record>,
 }
 
-/// The first wait, doubled for each further time, up to a bound.
+/// Computes an exponential backoff, capped at `max_ms`.
 fn wait_ms(first_ms: u64, times: u32, most_ms: u64) -> u64 {
     first_ms.saturating_mul(1 << times.min(32)).min(most_ms)
 }
@@ -261,7 +264,7 @@ impl Record {
 }
 
 impl Ward {
-    /// Decides whether a request is run.
+    /// Decides whether to run a request or to fail it fast.
     pub fn admit(&mut self, case: &Case, now: Now) -> Admission {
         let now_ms = now.monotonic_ms;
         let Some(record) = self.records.get_mut(&case.place()) else {
@@ -298,12 +301,12 @@ impl Ward {
         )))
     }
 
-    /// Notes the result of a request that was let through.
+    /// Records the outcome of an admitted request, and starts or lifts the quarantine if needed.
     pub fn report(&mut self, case: &Case, probe: bool, fared: Fared<'_>, now: Now) {
         let now_ms = now.monotonic_ms;
         let place = case.place();
         let fared = match fared {
-            // The value is not stored, and the client's next value is another one.
+            // A rejected write is never stored, so it must not cause a backoff for the next write.
             Fared::Refused(_) if case.lane == Lane::Check => Fared::Well,
             other => other,
         };
@@ -339,7 +342,7 @@ impl Ward {
             Some(quarantine) if probe && well => {
                 quarantine.probing_ms = None;
                 quarantine.good_probes += 1;
-                // The next probe may follow at once.
+                // After a successful probe, admit the next one immediately.
                 quarantine.next_probe_ms = now_ms;
                 if quarantine.good_probes >= PROBES {
                     record.quarantine = None;
@@ -378,7 +381,7 @@ impl Ward {
         }
     }
 
-    /// The troubles of all modules, present and past.
+    /// Returns the status of every module that has failed, including those that have recovered.
     pub fn troubles(&self) -> BTreeMap<Digest, Trouble> {
         let mut troubles = BTreeMap::<Digest, Trouble>::new();
         for ((digest, ..), record) in &self.records {
@@ -443,7 +446,7 @@ impl Record {
     }
 }
 
-/// Guests behind a quarantine.
+/// Wraps a module runner with per-item backoff and per-module quarantine.
 pub struct Guarded {
     guests: Arc<dyn Guests>,
     clock: Arc<dyn Clock>,
@@ -455,7 +458,7 @@ fn lock(ward: &Mutex<Ward>) -> MutexGuard<'_, Ward> {
 }
 
 impl Guarded {
-    /// Passes requests that are worth running to these guests.
+    /// Creates a runner that forwards admitted requests to `inner`.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
         Guarded { guests, clock, ward: Arc::default() }
     }
@@ -464,7 +467,8 @@ impl Guarded {
 impl Guests for Guarded {
     fn submit(&self, request: GuestRequest, done: Done) {
         if request.is_stand_in {
-            // A state that another version left says nothing about this module.
+            // Fallback requests bypass the circuit breaker: failing on another version's state does
+            // not make this module unhealthy.
             return self.guests.submit(request, done);
         }
         let case = Case::of(&request);

@@ -1,9 +1,10 @@
-//! Stores the bytes of modules on this node, and checks uploads.
+//! Stores module binaries on this node and validates uploads.
 //!
-//! The registry is a folder with one file for each module, named by its digest. Promises: the bytes
-//! that are returned have the digest that was asked for, or are reported as damaged; modules that
-//! were kept survive a crash; the built-ins are always there and need no file. Not promised: that a
-//! file is ever deleted, since a rollback may need it.
+//! The registry is a content-addressed directory with one file per module.
+//!
+//! Guarantees: every read is verified against the digest and reports corruption. Stored modules
+//! survive a crash. Built-in modules are always available and need no file. Files are not deleted,
+//! because a rollback may need them.
 
 use std::fs;
 use std::io::{self, Write};
@@ -19,8 +20,8 @@ use super::wasm::{InvalidModule, Loaded, MAX_MODULE_BYTES, Sandbox};
 use crate::held::sync_folder;
 use crate::protocol::catalog::{Digest, Lawfulness, ModuleInfo};
 
-/// The built-in modules by their names, with their bytes from this folder. A new one has its name
-/// here and its source in `reconcilers/built-in/`.
+/// Embeds the built-in modules from the given directory as `(name, bytes)` pairs. To add one, list
+/// its name here and put its source in `reconcilers/built-in/`.
 macro_rules! embedded {
     ($folder:literal) => {
         embedded!($folder, "cart-union" "counter" "list" "lww" "lww-map" "or-cart" "or-set" "pn-counter" "text")
@@ -33,57 +34,56 @@ macro_rules! embedded {
     };
 }
 
-/// The modules that are compiled into the server, as they were released: the bytes that catalogs
-/// name.
+/// The built-in modules as first released. Catalogs refer to the digests of these binaries.
 static BUILT_INS: &[(&str, &[u8])] = embedded!("released/");
 
-/// Their newest editions, which run; see `editions.rs`.
+/// The latest builds of the built-in modules, which run in place of the released binaries.
 pub(super) static NEWEST: &[(&str, &[u8])] = embedded!("");
 
-/// The digests of the built-ins, in the same order.
+/// The digests of `BUILT_INS`, in the same order.
 static BUILT_IN_DIGESTS: LazyLock<Vec<Digest>> =
     LazyLock::new(|| BUILT_INS.iter().map(|(_, bytes)| Digest::of(bytes)).collect());
 
-/// The modules that are compiled into the server: name and bytes.
+/// Returns the name and released binary of each built-in module.
 pub fn built_ins() -> &'static [(&'static str, &'static [u8])] {
     BUILT_INS
 }
 
-/// Whether a reconciler of this name comes with the server.
+/// Returns true if `name` is a built-in reconciler.
 pub fn is_built_in(name: &str) -> bool {
     BUILT_INS.iter().any(|(built_in, _)| *built_in == name)
 }
 
-/// The bytes of a built-in.
+/// Returns the binary of the built-in module with this digest, or `None` if there is none.
 fn built_in(digest: Digest) -> Option<&'static [u8]> {
     let index = BUILT_IN_DIGESTS.iter().position(|known| *known == digest)?;
     Some(BUILT_INS[index].1)
 }
 
-/// Why the bytes of a module cannot be read or kept.
+/// An error reading or storing a module binary.
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
     #[error("the modules' folder fails at {path}")]
     Io { path: PathBuf, source: io::Error },
-    /// The bytes are damaged on the disk, or were on their way here.
+    /// The binary was corrupted on disk or in transit.
     #[error("the bytes are not those of {expected}: they have {found}")]
     Damaged { expected: Digest, found: Digest },
     #[error("the module has {size} bytes, more than the {limit} that are taken")]
     TooLarge { size: u64, limit: u64 },
 }
 
-/// Why an upload is refused.
+/// The reason for rejecting an uploaded module.
 #[derive(Debug, thiserror::Error)]
 pub enum InspectError {
-    /// 422 `invalid_module`.
+    /// The upload is not a valid module (HTTP 422 `invalid_module`).
     #[error(transparent)]
     Invalid(#[from] InvalidModule),
-    /// 422 `law_violated`.
+    /// The module's merge function violates a merge law (HTTP 422 `law_violated`).
     #[error("the module is not lawful; {0}")]
     Unlawful(Box<Counterexample>),
 }
 
-/// Why a module that should be here cannot run.
+/// An error loading a stored module into the sandbox.
 #[derive(Debug, thiserror::Error)]
 pub enum LoadError {
     #[error(transparent)]
@@ -94,28 +94,28 @@ pub enum LoadError {
     Absent(Digest),
 }
 
-/// The result of checking an upload that was accepted.
+/// The metadata and law check result of an accepted upload.
 #[derive(Clone, Debug)]
 pub struct Inspection {
     pub info: ModuleInfo,
     pub verdict: Verdict,
 }
 
-/// The modules of this node.
+/// This node's content-addressed store of module binaries.
 pub struct Registry {
     folder: PathBuf,
     sandbox: Arc<Sandbox>,
 }
 
 impl Registry {
-    /// Uses the folder, making it if need be.
+    /// Opens the registry in `dir`, creating the directory if needed.
     pub fn open(folder: PathBuf, sandbox: Arc<Sandbox>) -> Result<Self, RegistryError> {
         fs::create_dir_all(&folder)
             .map_err(|source| RegistryError::Io { path: folder.clone(), source })?;
         Ok(Registry { folder, sandbox })
     }
 
-    /// The sandbox that runs the modules.
+    /// Returns the sandbox that runs the modules.
     pub fn sandbox(&self) -> &Arc<Sandbox> {
         &self.sandbox
     }
@@ -125,12 +125,13 @@ impl Registry {
         self.folder.join(format!("{hex}.wasm"))
     }
 
-    /// Whether the module is here. This does not read its file.
+    /// Returns true if the module is built in or has a file. Does not verify the file.
     pub fn has(&self, digest: Digest) -> bool {
         built_in(digest).is_some() || self.path(digest).is_file()
     }
 
-    /// The bytes of a module; none when it is not here. Blocks.
+    /// Reads and verifies a module's binary. Returns `None` if this node does not have it. Blocks
+    /// on disk I/O.
     pub fn bytes(&self, digest: Digest) -> Result<Option<Bytes>, RegistryError> {
         if let Some(bytes) = built_in(digest) {
             return Ok(Some(Bytes::from_static(bytes)));
@@ -145,7 +146,7 @@ impl Registry {
         Ok(Some(bytes.into()))
     }
 
-    /// Stores a module's bytes, durably. Blocks.
+    /// Verifies a module's binary and stores it durably. Blocks on disk I/O.
     pub fn keep(&self, digest: Digest, bytes: &[u8]) -> Result<(), RegistryError> {
         if bytes.len() as u64 > MAX_MODULE_BYTES {
             return Err(RegistryError::TooLarge {
@@ -161,8 +162,8 @@ impl Registry {
         self.write(&path, bytes).map_err(|source| RegistryError::Io { path, source })
     }
 
-    /// Writes a temporary file, syncs it, renames it, and syncs the folder: after a crash the file
-    /// is whole or missing.
+    /// Writes a temporary file, fsyncs it, renames it and fsyncs the directory. After a crash, the
+    /// file is either complete or absent.
     fn write(&self, path: &PathBuf, bytes: &[u8]) -> io::Result<()> {
         let mut file = tempfile::NamedTempFile::new_in(&self.folder)?;
         file.write_all(bytes)?;
@@ -170,13 +171,13 @@ impl Registry {
         file.persist(path).map_err(|error| error.error)?;
         let synced = sync_folder(&self.folder);
         if synced.is_err() {
-            // If the file stayed, it would count as durable the next time.
+            // Remove the file, or a retry would assume that it is already durable.
             fs::remove_file(path)?;
         }
         synced
     }
 
-    /// Makes a module ready for requests. Blocks while it compiles.
+    /// Loads a module into the sandbox. Blocks during compilation.
     pub fn load(&self, digest: Digest) -> Result<Arc<Loaded>, LoadError> {
         if let Some(loaded) = self.sandbox.loaded(digest) {
             return Ok(loaded);
@@ -185,10 +186,10 @@ impl Registry {
         Ok(self.sandbox.load(&bytes)?)
     }
 
-    /// Checks an upload: that it is a module, its description, and the laws. Stores nothing.
-    /// Blocks, up to some seconds.
+    /// Compiles an uploaded module, reads its description and runs the law check, without storing
+    /// anything. May block for several seconds.
     ///
-    /// `seed` draws the cases; a counterexample names it.
+    /// `seed` determines the test cases and is included in any counterexample.
     pub fn inspect(
         &self,
         bytes: &[u8],
@@ -221,9 +222,9 @@ impl Registry {
         Ok(Inspection { info, verdict })
     }
 
-    /// Loads the modules that are compiled into the server, and describes them.
+    /// Loads the built-in modules and returns their metadata.
     ///
-    /// Their laws are not checked here: kinfold's own tests do that with the same bytes.
+    /// Skips the law check, which kinfold's test suite runs on the same binaries.
     pub fn load_built_ins(&self) -> Result<Vec<(&'static str, ModuleInfo)>, LoadError> {
         let load = |(name, bytes): &(&'static str, &[u8])| {
             let loaded = self.load(Digest::of(bytes))?;
@@ -233,7 +234,7 @@ impl Registry {
     }
 }
 
-/// A module's own description, with the result of the law check.
+/// Builds a module's metadata from its own description and the law check result.
 pub(super) fn describe(loaded: &Loaded, lawfulness: Lawfulness) -> ModuleInfo {
     let description = loaded.description();
     ModuleInfo {
@@ -293,7 +294,7 @@ mod tests {
         damaged[100] ^= 1;
         fs::write(&path, damaged).expect("damaged");
         assert!(matches!(registry.bytes(digest), Err(RegistryError::Damaged { .. })));
-        // When a peer sends the bytes again, the module is mended.
+        // Storing a good copy, such as one from a peer, repairs the file.
         registry.keep(digest, MISBEHAVE).expect("kept");
         assert_eq!(registry.bytes(digest).expect("read").as_deref(), Some(MISBEHAVE));
     }
@@ -328,7 +329,7 @@ mod tests {
         let admitted = registry.inspect(MISBEHAVE, true, 1).expect("admitted").info;
         assert!(matches!(admitted.lawfulness, Lawfulness::Unlawful { .. }));
         assert!(!admitted.built_in);
-        // The guest in C is lawful, and so are all values, since they are just bytes.
+        // The C module satisfies the merge laws, and accepts any bytes as a value.
         let in_c = include_bytes!("../../reconcilers/prebuilt/test/c-bitmap.wasm");
         let info = registry.inspect(in_c, false, 1).expect("lawful").info;
         assert!(matches!(info.lawfulness, Lawfulness::NoCounterexample { .. }));

@@ -1,13 +1,12 @@
-//! Does equal folds only once.
+//! Coalesces identical concurrent merges and caches expensive results.
 //!
-//! Many clients may read one item at the same time, and the siblings are folded for each read. A
-//! request that equals one that is under way gets the answer of that one, and results that took
-//! long are remembered for a while.
+//! Every read merges the item's siblings, and many clients may read one item concurrently. A
+//! request identical to one in flight waits for that request's response.
 //!
-//! Promises: an answer is shared only by requests with the same module, item, siblings (byte for
-//! byte) and limits; operations are never shared; what is remembered is bounded by
-//! [`MAX_KEPT_BYTES`], and is only successful folds. Not promised: that quick folds are remembered,
-//! since doing them again costs less.
+//! Guarantees: a response is shared only between requests with the same module, item, sibling bytes
+//! and limits. Operations are never coalesced. The cache holds only successful merges and is
+//! bounded by [`MAX_CACHE_BYTES`]. Cheap merges are not cached, because recomputing them costs
+//! less.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -19,22 +18,23 @@ use crate::clock::Clock;
 use crate::protocol::catalog::Digest;
 use crate::protocol::effect::{GuestReply, GuestRequest};
 
-/// How much fuel a fold must have burnt to be remembered: some ten milliseconds' worth, a thousand
-/// times what usual values take.
+/// Minimum fuel consumption for a merge result to be cached: on the order of 10 ms, a thousand
+/// times a typical merge.
 pub const HEAVY_FUEL: u64 = 20_000_000;
-/// How long a fold is remembered, in milliseconds: while clients read the item again and again.
+/// How long a merge result is cached, to serve repeated reads of a hot item.
 pub const KEEP_MS: u64 = 60_000;
-/// About how many bytes of siblings and results are remembered at most: some heavy items.
+/// Approximate limit on the total size of cached siblings and results, enough for several large
+/// items.
 pub const MAX_KEPT_BYTES: usize = 32 << 20;
 
-/// A hash of the item that a request is about.
+/// Hashes the table name and item key of a request.
 pub fn item_of(request: &GuestRequest) -> u64 {
     let mut item = DefaultHasher::new();
     (&request.table, &request.key).hash(&mut item);
     item.finish()
 }
 
-/// A hash of the request. This is cheap, since it does not read any value.
+/// Hashes a request cheaply, using the siblings' dots and sizes instead of their values.
 fn question_of(request: &GuestRequest) -> u64 {
     let mut question = DefaultHasher::new();
     (request.digest, item_of(request)).hash(&mut question);
@@ -45,13 +45,13 @@ fn question_of(request: &GuestRequest) -> u64 {
     question.finish()
 }
 
-/// A fold that is under way, and the further requests that wait for its answer.
+/// A running merge and the callbacks of the identical requests that wait for it.
 struct Flight {
     request: GuestRequest,
     waiting: Vec<Done>,
 }
 
-/// A heavy fold that is done.
+/// The cached result of an expensive merge.
 struct Kept {
     question: u64,
     request: GuestRequest,
@@ -63,9 +63,9 @@ struct Kept {
 
 #[derive(Default)]
 struct Desk {
-    /// By the request's hash; several folds where hashes collide.
+    /// Running merges by request hash. The `Vec` handles hash collisions.
     flights: HashMap<u64, Vec<Flight>>,
-    /// The heavy folds, oldest first.
+    /// Cached merge results, oldest first.
     kept: VecDeque<Kept>,
     kept_bytes: usize,
 }
@@ -80,14 +80,15 @@ impl Desk {
         }
     }
 
-    /// The remembered answer to a request.
+    /// Returns the cached response and its fuel cost, or `None` on a cache miss.
     fn known(&self, question: u64, request: &GuestRequest) -> Option<(GuestReply, u64)> {
         let mut kept = self.kept.iter();
         let kept = kept.find(|kept| kept.question == question && kept.request == *request)?;
         Some((kept.reply.clone(), kept.fuel))
     }
 
-    /// Lets a request wait for an equal fold, if one is under way. Otherwise returns `done`.
+    /// Registers `callback` with an identical merge in flight and returns `None`. Returns the
+    /// callback if there is no such merge.
     fn join(&mut self, question: u64, request: &GuestRequest, done: Done) -> Option<Done> {
         let flights = self.flights.get_mut(&question).into_iter().flatten();
         match { flights }.find(|flight| flight.request == *request) {
@@ -99,7 +100,7 @@ impl Desk {
         }
     }
 
-    /// Called when a fold has ended: returns the requests that waited for it.
+    /// Removes a finished merge and returns the callbacks that were waiting for it.
     fn land(&mut self, question: u64, request: &GuestRequest) -> Vec<Done> {
         let Some(flights) = self.flights.get_mut(&question) else {
             return Vec::new();
@@ -146,7 +147,7 @@ impl Desk {
     }
 }
 
-/// Guests that do equal folds only once.
+/// Wraps a module runner to coalesce identical merges and cache expensive ones.
 pub struct Sharing {
     guests: Arc<dyn Guests>,
     clock: Arc<dyn Clock>,
@@ -158,7 +159,7 @@ fn lock(desk: &Mutex<Desk>) -> MutexGuard<'_, Desk> {
 }
 
 impl Sharing {
-    /// Shares the answers of these guests.
+    /// Creates a runner that forwards distinct requests to `inner`.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
         Sharing { guests, clock, desk: Arc::default() }
     }
@@ -166,8 +167,8 @@ impl Sharing {
 
 impl Guests for Sharing {
     fn submit(&self, request: GuestRequest, done: Done) {
-        // Every operation has a dot of its own, and a value is checked only once, before it is
-        // stored.
+        // These requests never repeat: each operation has a unique dot, and a write is validated
+        // only once.
         if request.operation.is_some() || request.check {
             return self.guests.submit(request, done);
         }
@@ -226,7 +227,7 @@ mod tests {
     use crate::protocol::id::{ItemKey, TableId};
     use crate::protocol::siblings::Version;
 
-    /// Guests that keep their requests until the test lets them answer.
+    /// A fake runner that holds requests until the test completes them.
     #[derive(Default)]
     struct Slow(Mutex<Vec<(GuestRequest, Done)>>);
 
@@ -287,8 +288,8 @@ mod tests {
     fn readers_of_equal_siblings_wait_for_one_fold() {
         let (slow, sharing) = sharing();
         let readers: Vec<_> = (0..16).map(|_| ask(&sharing, "a")).collect();
-        // The dot and the length are the same, but the value is another one: this happens with
-        // folds of overlapping groups.
+        // Same dot and length but a different value, as can result from merging overlapping sibling
+        // sets.
         let other = ask(&sharing, "b");
         assert_eq!(slow.asked(), 2);
         slow.answer(1);

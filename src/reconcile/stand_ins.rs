@@ -1,13 +1,13 @@
-//! Asks other versions of a module about items that the current one refuses.
+//! Falls back to other versions of a module for items that the current version rejects.
 //!
-//! A version that an operator has just uploaded, or gone back to, may refuse what its table stores,
-//! or fail on it. Then the other versions are asked: if one of them takes the item, the change is
-//! at fault.
+//! After an upload or rollback, the current version may reject or fail on stored data. The other
+//! versions are then tried in turn. If one accepts the item, the version change caused a
+//! regression.
 //!
-//! Promises: a state of a data type that the current version cannot read is read, and operated on,
-//! by another version that could have left it, so that an item stays usable whichever version wrote
-//! it. Only the current version folds clients' values, since it may refuse them on purpose. In both
-//! cases the item counts as *regressed* for as long as clients ask for it, and [`KEEP_MS`] more.
+//! Guarantees: if the current version cannot read a data type's state, a version that could have
+//! written it serves reads and operations, so the item stays usable. Plain client values are merged
+//! only by the current version, which may reject them deliberately. In both cases the item is
+//! reported as *regressed* until [`REGRESSION_TTL_MS`] after the last request for it.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -20,34 +20,34 @@ use crate::protocol::catalog::Digest;
 use crate::protocol::effect::{GuestReply, GuestRequest};
 use crate::protocol::time::Now;
 
-/// How long an item still counts after the last request for it, in milliseconds: longer than an
-/// alert waits.
+/// How long an item is reported as regressed after its last request. This is longer than an alert
+/// takes to fire.
 pub const KEEP_MS: u64 = 3_600_000;
-/// How many items are remembered for each module; if there are more, those whose last request is
-/// longest ago are forgotten.
+/// Maximum number of rejected items tracked per module. The least recently requested is evicted.
 pub const MAX_ITEMS: usize = 1_024;
-/// How long to wait before other versions are asked again where that would change nothing, in
-/// milliseconds.
+/// Minimum interval between fallback attempts for an item when their result would not change the
+/// response.
 const ASK_AGAIN_MS: u64 = 60_000;
 
-/// An item that a module refuses, or fails on.
+/// An item that the current module version rejects or fails on.
 #[derive(Clone, Debug)]
 struct Refused {
     failure: LastFailure,
-    /// Whether another version takes it.
+    /// Whether another version of the module accepts the item.
     is_regressed: bool,
     asked_ms: u64,
     last_ms: u64,
 }
 
-/// The refused items of each module.
+/// Tracks the rejected items of each module.
 #[derive(Default, Debug)]
 struct Memory {
     modules: BTreeMap<Digest, BTreeMap<u64, Refused>>,
 }
 
 impl Memory {
-    /// Whether another version takes the item, if that was found out recently.
+    /// Returns whether another module version accepts the item, or `None` if that has not been
+    /// checked recently.
     fn known(&mut self, request: &GuestRequest, now: Now) -> Option<bool> {
         let items = self.modules.get_mut(&request.digest)?;
         let item = items.get_mut(&sharing::item_of(request))?;
@@ -87,7 +87,8 @@ impl Memory {
         }
     }
 
-    /// The regressed items of each module.
+    /// Returns, per module, the last failure of each recently requested item that only another
+    /// version accepts.
     fn regressed(&self, now: Now) -> BTreeMap<Digest, Vec<LastFailure>> {
         let lately = |item: &&Refused| {
             item.is_regressed && now.monotonic_ms < item.last_ms.saturating_add(KEEP_MS)
@@ -101,13 +102,14 @@ impl Memory {
     }
 }
 
-/// Guests that ask other versions of a module where the current one refuses an item.
+/// Wraps a module runner to try other module versions when the current one rejects an item.
 #[derive(Clone)]
 pub struct StandIns {
     guests: Arc<dyn Guests>,
     clock: Arc<dyn Clock>,
     memory: Arc<Mutex<Memory>>,
-    /// Whether the memory has any entries. Every successful fold checks this.
+    /// Set once a rejection has been recorded. Until then, successful merges skip the tracker's
+    /// lock.
     remembers: Arc<AtomicBool>,
 }
 
@@ -115,7 +117,8 @@ fn lock(memory: &Mutex<Memory>) -> MutexGuard<'_, Memory> {
     memory.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Why a module refused its input, if it did.
+/// Returns the reason if the module rejected its input, failed or left the conflict unresolved, and
+/// `None` otherwise.
 fn complaint(reply: &GuestReply) -> Option<&str> {
     match reply {
         GuestReply::Refused(reason)
@@ -129,7 +132,7 @@ fn complaint(reply: &GuestReply) -> Option<&str> {
     }
 }
 
-/// A request that the current version refused, and the receiver of its answer.
+/// A request that the current module version rejected, held while other versions are tried.
 struct Open {
     request: GuestRequest,
     reply: GuestReply,
@@ -138,7 +141,7 @@ struct Open {
 }
 
 impl StandIns {
-    /// Asks other versions of the modules that these guests run.
+    /// Creates a runner that executes all module versions on `inner`.
     pub fn new(guests: Arc<dyn Guests>, clock: Arc<dyn Clock>) -> Self {
         StandIns { guests, clock, memory: Arc::default(), remembers: Arc::default() }
     }
@@ -153,7 +156,8 @@ impl StandIns {
         }
         let keeps_states = request.render || request.operation.is_some();
         let known = lock(&self.memory).known(&request, self.clock.now());
-        // Another version never answers for clients' values, and for states only if it takes them.
+        // Skip the fallback if it cannot change the response: it never serves plain values, and
+        // serves a data type's state only if it accepts that state.
         if known.is_some_and(|is_regressed| !keeps_states || !is_regressed) {
             return done(reply, fuel);
         }
@@ -161,7 +165,8 @@ impl StandIns {
         self.ask_next(open, 0);
     }
 
-    /// Asks one of the other versions, and the next one if that refuses the item, too.
+    /// Tries the fallback version at `index`, and continues with the next one if it also rejects
+    /// the item.
     fn ask_next(&self, open: Open, place: usize) {
         let Some(other) = open.request.others.get(place).copied() else {
             self.note(&open, false);
@@ -198,7 +203,7 @@ impl StandIns {
 
 impl Guests for StandIns {
     fn submit(&self, request: GuestRequest, done: Done) {
-        // Only the current version decides about a value that is not stored yet.
+        // New writes are validated by the current version only.
         if request.check || request.others.is_empty() {
             return self.guests.submit(request, done);
         }

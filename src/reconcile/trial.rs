@@ -1,10 +1,11 @@
-//! Runs modules on stored items to try them, apart from the modules that serve.
+//! Dry-runs modules on stored items, isolated from the modules that serve requests.
 //!
-//! A [`Trial`] has a sandbox of its own, with the same limits. Promises: a module gives the same
-//! results here as for requests, because the bytes, the limits and the arguments are the same; a
-//! trial does not appear in the figures of the modules that serve, takes no instance from them, and
-//! leaves nothing on the disk; dropping it frees everything. Not promised: that a call is short. It
-//! may take all its fuel, so calls belong on a thread for which no client waits.
+//! A [`DryRunSandbox`] is a separate sandbox with the production limits.
+//!
+//! Guarantees: results match production, because the binary, limits and arguments are the same. A
+//! dry run does not affect production statistics, uses no production instances and writes nothing
+//! to disk. Dropping the sandbox frees everything. A call may consume its entire fuel limit, so do
+//! not make calls on a thread that serves clients.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -24,7 +25,7 @@ use crate::protocol::dot::{Actor, Dot, Epoch};
 use crate::protocol::effect::{GuestCost, GuestReply, GuestRequest, GuestSibling, Operation, View};
 use crate::protocol::id::NodeId;
 
-/// Why a module cannot be tried.
+/// An error preparing a module for a dry run.
 #[derive(Debug, thiserror::Error)]
 pub enum TrialError {
     #[error(transparent)]
@@ -33,7 +34,7 @@ pub enum TrialError {
     Invalid(#[from] InvalidModule),
 }
 
-/// A sandbox in which modules are tried.
+/// An isolated sandbox for dry runs of modules.
 pub struct Trial {
     sandbox: Sandbox,
     modules: BTreeMap<Digest, Arc<Loaded>>,
@@ -41,7 +42,7 @@ pub struct Trial {
 }
 
 impl Trial {
-    /// An empty sandbox with these limits.
+    /// Creates an empty sandbox with the given limits.
     pub fn new(limits: SandboxLimits) -> Result<Self, TrialError> {
         Ok(Trial {
             sandbox: Sandbox::new(limits, None)?,
@@ -50,8 +51,8 @@ impl Trial {
         })
     }
 
-    /// Prepares a module, and returns its description. The laws are not checked yet. Blocks while
-    /// the module compiles.
+    /// Compiles a module and returns its metadata, without running the law check. Blocks during
+    /// compilation.
     pub fn prepare(&mut self, bytes: &[u8]) -> Result<ModuleInfo, TrialError> {
         let loaded = self.sandbox.prepare(bytes)?;
         let info = describe(&loaded, Lawfulness::Unchecked);
@@ -59,8 +60,8 @@ impl Trial {
         Ok(info)
     }
 
-    /// Checks whether a prepared module keeps the laws, in the same way as for an upload. Blocks,
-    /// up to some seconds.
+    /// Runs the same law check as for an upload on a prepared module. May block for several
+    /// seconds.
     pub fn judge(&self, digest: Digest, seed: u64) -> Lawfulness {
         let Some(loaded) = self.modules.get(&digest) else {
             return Lawfulness::Unchecked;
@@ -75,8 +76,8 @@ impl Trial {
         laws::lawfulness(&report.verdict)
     }
 
-    /// The module's result for the siblings, as a read gives it: several are folded, a single one
-    /// is taken as it is, and a data type renders the result.
+    /// Computes the result that a read would return: merges multiple siblings, passes a single one
+    /// through, and renders the result for a data type.
     pub fn run(&self, request: &GuestRequest) -> (GuestReply, GuestCost) {
         self.measured(request, |call, loaded| match &request.siblings[..] {
             [only] => self.render(request, loaded, only.version.value.clone()),
@@ -84,19 +85,19 @@ impl Trial {
         })
     }
 
-    /// The text that modules have printed here since the last call, and why they panicked. Call
-    /// this on the thread that ran them.
+    /// Drains the output and panic messages that modules have produced. Must be called on the
+    /// thread that ran them.
     pub fn take_words(&self) -> String {
         take_words()
     }
 
-    /// Does the same, but also folds a single sibling. A data type folds its own stored state in
-    /// this way when a replica comes back, so it has to accept it.
+    /// Works like [`Self::run`], but also merges a single sibling. A data type must accept its own
+    /// stored state as merge input, because that occurs when a replica rejoins.
     pub fn refold(&self, request: &GuestRequest) -> (GuestReply, GuestCost) {
         self.measured(request, |call, loaded| self.fold(request, loaded, call, &request.siblings))
     }
 
-    /// The module's result for operations on an item that does not exist, one after the other.
+    /// Applies `operations` in order to a nonexistent item and returns the rendered result.
     pub fn operate(
         &self,
         request: &GuestRequest,

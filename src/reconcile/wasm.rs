@@ -1,19 +1,18 @@
-//! The sandbox: all modules run here. No other file of the server imports wasmtime or
-//! wit-component.
+//! The WebAssembly sandbox in which all modules run. No other part of the server imports wasmtime
+//! or wit-component.
 //!
-//! - [`Sandbox`] compiles modules and calls them, each call in a fresh instance;
-//! - [`Workers`] is the port that machines use: threads with a bounded queue;
-//! - [`SandboxLimits`] says what a guest may use.
+//! - [`Sandbox`] compiles modules and runs each call in a fresh instance;
+//! - [`WorkerPool`] is the thread pool, with a bounded queue, to which the node submits requests;
+//! - [`SandboxLimits`] sets the resource limits of a call.
 //!
-//! Promises: a guest gets only its arguments (no clock, randomness, file or network), cannot
-//! remember one call in the next, and cannot take more than its limits. Fuel and memory decide
-//! whether a call succeeds, and they are the same on every machine; the wall clock is only a
-//! backstop. NaNs are canonicalised, relaxed SIMD and threads are off: two nodes that fold the same
-//! siblings get the same bytes.
+//! Guarantees: a module sees only its arguments (no clock, randomness, files or network), keeps no
+//! state between calls and cannot exceed its limits. The fuel and memory limits are deterministic
+//! across hosts; the wall-clock timeout is only a backstop. NaNs are canonicalised, and relaxed
+//! SIMD and threads are disabled, so nodes that merge the same siblings get identical bytes.
 //!
-//! Not promised: that two kinds of processor run out of *stack* at the same depth; compiled frames
-//! differ in size. A module that recurses half a megabyte deep may trap on one and not on the
-//! other, and a trap only costs a fold.
+//! Stack overflow is not deterministic, because frame sizes differ between CPU architectures. A
+//! module that uses about half a megabyte of stack may trap on only some nodes, which fails only
+//! that merge.
 
 mod abi;
 mod compiled;

@@ -1,9 +1,11 @@
-//! Admission: asks other nodes whether this node may take part as what its directory says, before
-//! anything is written there, and asks again now and then while the node runs.
+//! The admission check: before a node writes to its data directory, it queries its peers to verify
+//! that it may join with that directory's identity and state. The check repeats periodically while
+//! the node runs.
 //!
-//! Promises: a start that is refused leaves the directory as it is, and gives the same answer each
-//! time. `cluster/membership/admission.rs` decides; this module only carries the decision out. When
-//! the answer changes, the running node is stopped and admitted again.
+//! The cluster crate makes the decision; this module performs the I/O.
+//!
+//! Guarantees: a rejected start leaves the data directory unchanged and gives the same result every
+//! time. If the decision changes, the running node is stopped and goes through admission again.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -33,31 +35,30 @@ use crate::protocol::membership::{Fault, Identity, Persisted, Status};
 use crate::store::sqlite;
 use crate::transport::http::{self, ask};
 
-/// The name under which a store keeps where its directory was made.
+/// Store metadata key for the path and inode at which the data directory was created.
 pub const PLACE_RECORD: &str = "place";
-/// The name under which it keeps the format version of the release that made the directory; 0.1
-/// stored none.
+/// Store metadata key for the format version of the release that created the data directory.
+/// Release 0.1 did not write it.
 pub const BORN_RECORD: &str = "born";
-/// The name under which it keeps whether a cluster of this node alone gives itself up for that of
-/// its seeds: the seed list with which the cluster was founded decides. Releases up to 0.2 stored
-/// nothing of that.
+/// Store metadata key for whether the node abandons its single-node cluster to join the cluster of
+/// its seeds. The seed list at bootstrap determines the value. Releases up to 0.2 did not write it.
 pub const YIELDS_RECORD: &str = "yields";
 const YIELDS: &str = "yes";
-/// The name under which it keeps which cluster was made of a copy.
+/// Store metadata key for the cluster that `--as-new-cluster` forked from a copied data directory.
 pub const APART_RECORD: &str = "apart";
-/// How the names of folders begin that hold a cluster which was given up, and whose items are still
-/// to be written to the present one.
+/// Name prefix of directories that hold the data of an abandoned cluster until its items are
+/// imported into the current cluster.
 pub const LEFT: &str = "left-cluster-";
-/// How long to wait after a refusal that may pass before the other nodes are asked again.
+/// Delay before querying peers again after a temporary rejection.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The shortest time between two questions of a running node: a changed answer is to be noticed
-/// within seconds, and each question costs both sides a connection.
+/// Interval between the admission checks of a running node, unless the gossip interval is shorter.
+/// A changed decision must be noticed within seconds, but each check opens a connection.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// For how many looks a node of 0.1 is not asked again.
+/// Number of periodic checks that skip a peer running release 0.1 after it was queried.
 const SPARED_LOOKS: u32 = 60;
 
-/// A cluster that was made of a copy.
+/// A cluster that was created from a copied data directory with `--as-new-cluster`.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Apart {
     pub cluster: ClusterId,
@@ -65,49 +66,52 @@ pub struct Apart {
 }
 
 impl Entry {
-    /// What the store keeps under [`YIELDS_RECORD`].
+    /// Returns the value to store under [`JOINS_SEED_CLUSTER_RECORD`].
     pub fn yields(&self) -> &'static str {
         if self.is_own { "no" } else { YIELDS }
     }
 }
 
-/// What admission hands to the node that starts.
+/// The result of a successful admission check, from which the node starts.
 pub struct Entry {
-    /// The membership that counts in place of the record in the store.
+    /// Membership state that overrides the record in the store, if set.
     pub memory: Option<Persisted>,
-    /// The configured seeds without those that lead back to this node.
+    /// The configured seeds, with aliases of this node replaced by its advertised address.
     pub seeds: Vec<Address>,
-    /// Whether the directory is older than the node's last deeds.
+    /// Whether the data directory is older than the state that peers last saw from this node.
     pub behind: bool,
     pub apart: Option<Apart>,
-    /// Whether the node's cluster was founded without other seeds; see [`Applicant::is_own`].
+    /// Whether the node stays in its own cluster instead of joining the cluster of its seeds; see
+    /// [`AdmissionCheck::is_standalone`].
     pub is_own: bool,
-    /// What the directory remembered when it was looked at.
+    /// The membership state and lease that the data directory held during the admission check.
     pub past: Option<Past>,
     pub place: String,
-    /// Peers that connected while admission was deciding. They wait until this says what becomes of
-    /// them.
+    /// Controls the peer connections accepted during admission. They wait until this channel
+    /// provides a transport or closes them.
     pub peers: watch::Sender<Peers>,
-    /// Whether kinfold 0.1 made the directory.
+    /// Whether kinfold 0.1 created the data directory.
     pub is_of_first: bool,
 }
 
-/// What a directory says before it is opened.
+/// Metadata read from the data directory before the store is opened.
 struct Found {
     memory: Option<Persisted>,
     lease: Option<Lease>,
     apart: Option<Apart>,
-    /// Whether the cluster in it gives itself up, if that was stored.
+    /// Whether the node abandons its single-node cluster to join the cluster of its seeds. `None`
+    /// if not recorded.
     yields: Option<bool>,
-    /// Where it was made, if that was stored.
+    /// The path and inode at which the data directory was created, if recorded.
     place: Option<String>,
     here: String,
     is_of_first: bool,
-    /// Whether the disk was too full for the node's records when it ended.
+    /// Whether a full disk prevented the node from saving its metadata before it stopped.
     was_full: bool,
 }
 
-/// Admits the node of one process.
+/// Checks with peers whether this node may join the cluster, at startup and periodically
+/// afterwards.
 pub struct Admission {
     config: Config,
     secrets: Arc<NodeSecrets>,
@@ -115,14 +119,14 @@ pub struct Admission {
     wire: http::Identity,
     clock: Arc<dyn Clock>,
     life: Life,
-    /// The verdict of a look while the node ran.
+    /// The decision of a periodic check, to be applied once the running node has stopped.
     decided: Option<Verdict>,
-    /// Whether a directory that lacks deeds of its node keeps its strict tables: it has the only copy
-    /// of them, or a full disk explains the lack.
+    /// Whether to keep the strict tables of a stale data directory, because it holds their only
+    /// replica or a full disk explains the staleness.
     keeps_strict: bool,
 }
 
-/// Identifies where a directory is: a copy lies elsewhere, or is another folder in the same place.
+/// Returns `path#inode` for a directory. A copy differs in at least one of the two.
 fn place_of(dir: &Path) -> String {
     let path = dir.canonicalize().or_else(|_| std::path::absolute(dir));
     let path = path.unwrap_or_else(|_| dir.to_owned());
@@ -150,7 +154,8 @@ fn look(dir: &Path) -> anyhow::Result<Found> {
 }
 
 impl Found {
-    /// Makes a copy a cluster of its own, unless that was done before.
+    /// Turns a copied data directory into a new cluster. Returns false if it was already forked
+    /// under `name`.
     fn set_apart(&mut self, name: &str) -> anyhow::Result<bool> {
         let cluster = self.memory.as_ref().and_then(|memory| memory.cluster);
         let is_done = |apart: &Apart| apart.name == name && Some(apart.cluster) == cluster;
@@ -168,9 +173,9 @@ impl Found {
         Ok(true)
     }
 
-    /// Whether the node keeps the cluster in its directory, instead of giving it up for that of its
-    /// seeds. It does when the cluster was founded without other seeds, when it has had other
-    /// members or strict tables, and when nothing is stored about this: items that were merged stay merged.
+    /// Returns whether the node stays in its stored cluster instead of joining the cluster of its
+    /// seeds. True if the cluster was bootstrapped without other seeds, or has had other members or
+    /// strict tables. Also true if nothing was recorded, because merging clusters cannot be undone.
     fn is_own(&self) -> bool {
         let memory = self.memory.as_ref();
         let had_others = memory.is_some_and(|memory| memory.members.len() > 1);
@@ -178,7 +183,7 @@ impl Found {
         had_others || has_strict || self.yields != Some(true)
     }
 
-    /// Whether the cluster keeps one copy of each partition.
+    /// Returns whether the cluster's replication factor is 1.
     fn has_only_copy(&self) -> bool {
         let layout = self.memory.as_ref().and_then(|it| it.layouts.last());
         layout.is_some_and(|layout| layout.replicas() == 1)
@@ -191,7 +196,7 @@ impl Found {
 }
 
 impl Admission {
-    /// Admission for a node with this config that listens at this address.
+    /// Creates the admission check for a node that listens on `bound`.
     pub fn new(
         config: &Config,
         secrets: Arc<NodeSecrets>,
@@ -227,22 +232,22 @@ impl Admission {
         }
     }
 
-    /// The node's secrets and certificate.
+    /// Returns the node's cluster secrets and TLS certificate.
     pub fn secrets(&self) -> &Arc<NodeSecrets> {
         &self.secrets
     }
 
-    /// How this node introduces itself to peers before it is in a cluster.
+    /// Returns the identity that the node presents to peers before it has joined a cluster.
     pub fn wire(&self) -> &http::Identity {
         &self.wire
     }
 
-    /// The node's identity, with these seeds.
+    /// Returns the node's identity with its seed list replaced by `seeds`.
     pub fn identity(&self, seeds: &[Address]) -> Identity {
         Identity { seeds: seeds.to_vec(), ..self.identity.clone() }
     }
 
-    /// What the node tells other nodes that ask about it.
+    /// Returns the status that this node reports to the admission checks of its peers.
     pub fn presence(&self, entry: &Entry) -> Presence {
         Presence { life: self.life, waits_for: None, stays: entry.apart.is_some() || entry.is_own }
     }
@@ -265,7 +270,7 @@ impl Admission {
         }
     }
 
-    /// Waits until the node may take part: forever, if it never may.
+    /// Waits until the node may join the cluster. Never returns if the rejection is permanent.
     pub async fn admit(&mut self, listener: &Listener) -> anyhow::Result<Entry> {
         let dir = self.config.node.data_dir.clone();
         let mut found = tokio::task::spawn_blocking(move || look(&dir)).await??;
@@ -284,7 +289,7 @@ impl Admission {
         let is_gone = gone.is_some();
         let waits_for = past.as_ref().and_then(|past| past.cluster);
         let waiting_room = self.open_waiting_room(&found, waits_for, gone, listener)?;
-        // A node that has left or was removed says so itself.
+        // A node that has left or was removed already reports that as its status.
         let tell = |fault: Fault| {
             if !is_gone {
                 waiting_room.say(fault);
@@ -312,7 +317,8 @@ impl Admission {
         };
         self.carry_out(verdict, &mut entry).await?;
         if let Some(past) = entry.past.as_mut().filter(|_| entry.behind) {
-            // The lease is dealt with, and is no news when a peer tells of it again.
+            // The stale lease has been handled. Clear it so that later checks do not report it
+            // again.
             past.lease = None;
         }
         Ok(entry)
@@ -338,8 +344,8 @@ impl Admission {
         )
     }
 
-    /// Asks the other nodes until they let this one take part, and returns what they said. Tells
-    /// each new reason why they do not.
+    /// Queries peers until the node is admitted, and returns the decision and their responses. Logs
+    /// and reports each new rejection reason.
     async fn until_admitted(
         &mut self,
         past: Option<&Past>,
@@ -373,7 +379,7 @@ impl Admission {
         }
     }
 
-    /// The seeds, in which this node has only its own address.
+    /// Returns the seeds, with each alias of this node replaced by its advertised address.
     fn without(&self, aliases: &[Address]) -> Vec<Address> {
         let mine = |seed: &Address| match aliases.contains(seed) {
             true => self.identity.address.clone(),
@@ -382,7 +388,8 @@ impl Admission {
         self.identity.seeds.iter().map(mine).collect()
     }
 
-    /// Sets aside the data that the node may not start with.
+    /// Applies an admission decision, moving any data that the node must not start with into a
+    /// subdirectory.
     async fn carry_out(&self, verdict: Verdict, entry: &mut Entry) -> anyhow::Result<()> {
         let node = &self.identity.name;
         match verdict {
@@ -418,7 +425,7 @@ impl Admission {
                 entry.behind = true;
             }
             Verdict::Join { address, theirs } => {
-                // The node begins anew in the cluster of its seeds.
+                // The node joins the cluster of its seeds as a new member.
                 entry.is_own = false;
                 let ours = entry.past.take().and_then(|past| past.cluster);
                 let ours = ours.map_or_else(String::new, |ours| ours.to_string());
@@ -440,8 +447,8 @@ impl Admission {
         Ok(tokio::task::spawn_blocking(move || sqlite::set_aside(&dir, &name)).await??)
     }
 
-    /// Makes the node a new member of strict groups: with an older copy it would vote as if it had
-    /// never seen the writes that it acknowledged since.
+    /// Moves the strict-table data away, so that the node rejoins its Raft groups as a new member.
+    /// With stale data it would vote as if it had never seen writes that it has acknowledged.
     async fn set_strict_aside(&self) -> anyhow::Result<()> {
         let dir = self.config.node.data_dir.clone();
         let name = format!("outdated-strict-{:016x}", self.life.id);
@@ -456,11 +463,12 @@ impl Admission {
         Ok(())
     }
 
-    /// Returns when the running node has to be admitted again.
+    /// Repeats the admission check periodically. Returns when the running node must stop and be
+    /// admitted again.
     pub async fn watch(&mut self, node: &Node, entry: &Entry) {
         let mut dice = Dice::from_system();
         let pace = self.config.cluster.gossip_interval.min(LOOK);
-        // Nodes of 0.1 log each question as a peer that connects, so they are asked rarely.
+        // Release 0.1 logs each query as a new peer connection, so such peers are queried rarely.
         let mut spared: BTreeMap<Address, u32> = BTreeMap::new();
         loop {
             tokio::time::sleep(pace).await;
@@ -481,15 +489,14 @@ impl Admission {
             let mut ask = applicant.first();
             ask.retain(|address| !spared.contains_key(address));
             if past.cluster.is_some() && !past.others.is_empty() {
-                // One node each time is enough: in the course of time all are asked.
+                // Query one random peer per round, which covers all peers over time.
                 let chosen = dice.next_u64() as usize % ask.len().max(1);
                 ask = ask.into_iter().skip(chosen).take(1).collect();
             }
             let mut replies = Replies::new();
             let mut verdict = consult(&self.wire, &applicant, ask, &mut replies).await;
             if verdict != (Verdict::Enter { behind: false }) {
-                // A single node may be the odd one out: all others are asked before this node
-                // stops.
+                // A single peer may be wrong, so query all the others before stopping this node.
                 let mut rest = applicant.first();
                 rest.retain(|address| !replies.contains_key(address));
                 verdict = consult(&self.wire, &applicant, rest, &mut replies).await;
@@ -511,8 +518,8 @@ impl Admission {
     }
 }
 
-/// Asks other nodes until there is a verdict. This ends, since no node is asked twice, and at most
-/// `MAX_ASKED` are asked.
+/// Queries peers until there is an admission decision. Terminates because no peer is queried twice
+/// and the number of queried peers is bounded.
 async fn consult(
     wire: &http::Identity,
     applicant: &Applicant<'_>,

@@ -1,13 +1,13 @@
-//! Accepts connections: how many, for how long, and what becomes of the rest.
+//! Accepts and serves connections, and enforces connection limits and timeouts.
 //!
-//! Promises: at most [`MAX_CONNECTIONS`] connections are served, fewer where the system gives the
-//! process fewer files. A client that comes then is accepted all the same and told to come again
-//! (503 `overloaded`), since waiting in the listener's backlog would tell it nothing. When even
-//! those are too many, connections are closed unread. Peers and probes are served among them: a
-//! node with too many clients must not drop out of its cluster. A client that takes nothing of its
-//! answer for [`MAX_STALL`] loses its connection, because the answer is held in memory until then.
+//! Guarantees: at most [`MAX_CONNECTIONS`] connections are served, fewer if the open file limit is
+//! low. Excess clients are still accepted and get 503 `overloaded`, because waiting in the listen
+//! backlog would give them no feedback. If there are too many of those as well, connections are
+//! closed unread. Peers and health probes are served even on excess connections, so that an
+//! overloaded node does not drop out of its cluster. A client that reads none of its response for
+//! [`MAX_WRITE_STALL`] is disconnected, because the response occupies memory until then.
 //!
-//! A node serves all connections on threads of their own ([`Serving`]).
+//! All connections run on a dedicated runtime ([`ServerRuntime`]).
 
 mod patience;
 mod pulse;
@@ -44,56 +44,54 @@ pub use self::pulse::Pulse;
 use super::scheduling;
 use super::secrets::NodeSecrets;
 
-/// How many connections are served at once. Each costs some kilobytes and a file
-/// descriptor.
+/// Maximum number of concurrent connections. Each uses a few kilobytes and a file descriptor.
 pub const MAX_CONNECTIONS: usize = 16_384;
-/// How many further connections may at once be told that there is no room. Each is gone within
-/// moments, or after [`TURN_AWAY_TIMEOUT`].
+/// Maximum number of connections over the limit that are accepted only to send 503. Each closes
+/// after one request or after [`OVERFLOW_REQUEST_TIMEOUT`].
 const MAX_TURNED_AWAY: usize = 256;
-/// How long a client for which there is no room may take to send its request.
+/// Time that a connection over the limit gets to send its request.
 const TURN_AWAY_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a client may take until the connection is encrypted, or turns out to be plain: as long
-/// as it may take over the head of its first request.
+/// Time allowed for detecting TLS and completing the handshake. Equal to the default timeout for
+/// reading request headers.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(75);
-/// The answer on a plain connection where TLS is required.
+/// The error body sent on a plaintext connection when TLS is required.
 const NO_TLS: &str = "{\"type\":\"urn:kinfold:problem:tls_required\",\
     \"title\":\"TLS is required\",\"status\":400,\"code\":\"tls_required\",\
     \"detail\":\"this node speaks TLS only: ask for https://\"}\n";
-/// How many files the process needs for itself: databases with their logs,
-/// modules, and connections to peers.
+/// File descriptors reserved for SQLite databases and their WALs, modules, and peer connections.
 const OWN_FILES: usize = 256;
-/// How long to wait when the system has no file descriptor to give: trying again at once would only
-/// burn the processor.
+/// Delay after a failed `accept`, which usually means that file descriptors ran out. Retrying
+/// immediately would spin the CPU.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// How long connections without a request stay open after the server was told to stop. A request
-/// that is on its way on such a connection is refused and told to close. If the connection were
-/// closed instead, its client would not know whether its write was stored.
+/// How long idle connections stay open after shutdown begins. A request that is already in transit
+/// gets a rejection with `Connection: close`. Closing immediately would leave its client unsure
+/// whether the write was stored.
 pub const LINGER: Duration = Duration::from_millis(250);
 
 /// The name of the threads that serve clients and peers.
 const THREAD_NAME: &str = "serving";
 
-/// The threads that serve clients and peers. They end when this is dropped, in the background,
-/// since it may be dropped where blocking is not allowed.
+/// The Tokio runtime that serves clients and peers. Dropping it shuts it down in the background,
+/// because it may be dropped where blocking is not allowed.
 ///
-/// They are few: one request is a dozen small steps between clients, peers and the machine, and a
-/// step that is handed to another thread costs more than the step itself.
+/// The runtime uses few threads: a request consists of about a dozen small steps, and moving a step
+/// to another thread costs more than running it.
 pub struct Serving {
     handle: Handle,
     threads: Threads,
 }
 
 enum Threads {
-    /// One thread. It has no other thread to share work with, so it need not look for one that
-    /// would take some. It ends when the sender is dropped.
+    /// A current-thread runtime, which avoids work-stealing overhead. Its thread exits when the
+    /// sender is dropped.
     One { _until: oneshot::Sender<()> },
-    /// Several threads; none once they are ending.
+    /// A multi-threaded runtime, or `None` once it is shutting down.
     Many(Option<Runtime>),
 }
 
 impl Serving {
-    /// Starts the configured threads. Threads that they start, those of the store and the modules,
-    /// are scheduled in the same way.
+    /// Starts the runtime. The store and module threads that it spawns inherit its scheduling
+    /// policy.
     pub fn new(wanted: &ServingConfig) -> io::Result<Self> {
         let scheduling = wanted.scheduling;
         if wanted.thread_count() > 1 {
@@ -122,7 +120,7 @@ impl Serving {
         Ok(Serving { handle, threads: Threads::One { _until: until } })
     }
 
-    /// Tasks that are spawned on this handle run on these threads.
+    /// Returns the handle for spawning tasks on this runtime.
     pub fn handle(&self) -> &Handle {
         &self.handle
     }
@@ -138,14 +136,14 @@ impl Drop for Serving {
     }
 }
 
-/// How many connections to serve when the process may open this many files.
+/// Returns the number of connections to allow, given the process's open file limit.
 fn room_with(max_files: usize) -> usize {
     let for_clients = max_files.saturating_sub(OWN_FILES + MAX_TURNED_AWAY);
-    // With very few files clients still get some, or none would be served.
+    // Allow some connections even if the file limit is lower than the reserved descriptors.
     for_clients.max(max_files / 4 + 1).min(MAX_CONNECTIONS)
 }
 
-/// Accepts connections until `shutdown` ends. They are served on the runtime that runs this.
+/// Accepts connections and serves them on the current runtime until `shutdown` completes.
 pub async fn serve(
     acceptor: Acceptor,
     api: Arc<Api>,
@@ -153,7 +151,7 @@ pub async fn serve(
     stopped: watch::Receiver<bool>,
     shutdown: impl Future<Output = ()>,
 ) {
-    // Where the system does not tell, accepting pauses when no descriptors are left.
+    // If the file limit is unknown, rely on the accept backoff when descriptors run out.
     let count = max_files().map_or(MAX_CONNECTIONS, |files| room_with(files as usize));
     if count < MAX_CONNECTIONS {
         tracing::info!(connections = count, "the limit on open files bounds connections");
@@ -202,8 +200,8 @@ pub async fn serve(
     }
 }
 
-/// Encrypts a connection if the client asks for TLS. None when that fails, or when the connection
-/// is plain where TLS is required.
+/// Performs the TLS handshake if the client starts one. Returns `None` if the handshake fails, or
+/// if the connection is plaintext and TLS is required.
 async fn greet(arriving: Arriving, secrets: &NodeSecrets) -> Option<Stream> {
     let mut stream = match tokio::time::timeout(GREETING_TIMEOUT, arriving.greet()).await {
         Ok(Ok(stream)) => stream,
@@ -216,7 +214,8 @@ async fn greet(arriving: Arriving, secrets: &NodeSecrets) -> Option<Stream> {
     if stream.binding().is_some() || !secrets.on_plain() {
         return Some(stream);
     }
-    // A client that speaks plain HTTP gets the refusal in plain HTTP. It may be gone already.
+    // Send the rejection in plaintext. Ignore write errors, because the client may have
+    // disconnected.
     let answer = format!(
         "HTTP/1.1 400 Bad Request\r\nConnection: close\r\nContent-Type: \
          application/problem+json\r\nContent-Length: {}\r\n\r\n{NO_TLS}",
@@ -227,24 +226,24 @@ async fn greet(arriving: Arriving, secrets: &NodeSecrets) -> Option<Stream> {
     None
 }
 
-/// Ends when the server stops.
+/// Waits until the server begins to shut down.
 async fn told_to_stop(stopped: &mut watch::Receiver<bool>) {
-    // A dropped sender means the same.
+    // A dropped sender also counts as shutdown.
     let _gone = stopped.wait_for(|stop| *stop).await.map(drop);
 }
 
-/// What the requests of one connection share.
+/// State shared by all requests on one connection.
 struct Attended<A> {
     api: A,
     stopping: watch::Receiver<bool>,
     hand: Arc<Hand>,
 }
 
-/// The result of `work`; none when the server stops before the work is done. Neither receiver has
-/// seen a message yet.
+/// Runs `work` and returns its result, or `None` if shutdown begins first. Neither receiver may
+/// have seen the shutdown signal yet.
 ///
-/// The task registers once to be woken by the message. After that only a number is compared each
-/// time that something happens on the connection.
+/// The waker is registered with the channel only once. Later polls just compare the channel's
+/// version, which is cheaper than `select!`.
 async fn unless_told<T>(
     mut work: Pin<&mut impl Future<Output = T>>,
     stopping: &watch::Receiver<bool>,
@@ -258,20 +257,20 @@ async fn unless_told<T>(
         }
         let waker = context.waker();
         let is_asked = asked_by.as_ref().is_some_and(|by| by.will_wake(waker));
-        // In every other case, a dropped sender included, the receiver is polled.
+        // Poll the receiver only if the waker or the value changed, or the sender was dropped.
         if is_asked && matches!(stopping.has_changed(), Ok(false)) {
             return Poll::Pending;
         }
         asked_by = Some(waker.clone());
-        // Without this, a connection that has used up its turn would be put off without being
-        // registered, and not ask again.
+        // Bypass Tokio's cooperative budget. A task with no budget left would get `Pending` without
+        // registering its waker, and would miss the shutdown signal.
         pin!(tokio::task::coop::unconstrained(told.as_mut())).poll(context).map(|()| None)
     })
     .await
 }
 
-/// Serves a connection from this address until its client goes or `stopped` turns true. `binding`
-/// identifies its TLS session, and `pulse` is the process's.
+/// Serves HTTP on one connection until the client disconnects or `stopped` becomes true. `binding`
+/// is the TLS channel binding, if any.
 pub async fn attend<S>(
     stream: S,
     from: Option<SocketAddr>,
@@ -285,7 +284,7 @@ pub async fn attend<S>(
     let attended = Arc::new(Attended { api, stopping: stopped.clone(), hand: door.hand.clone() });
     let asked = attended.clone();
     let stream = Impatient::new(stream).with(door);
-    // Peers prove the secret for this one connection.
+    // Peer authentication is bound to this connection.
     let connection = Arc::new(http::Connection::new(binding));
     let service = service_fn(move |mut request: Request<Incoming>| {
         if request.uri().path() == http::PEER_PATH {
@@ -301,12 +300,12 @@ pub async fn attend<S>(
                 false => attended.api.handle(request, from).await,
             };
             let stays = response.status() == StatusCode::SWITCHING_PROTOCOLS;
-            // A client that keeps its connection would not learn that it is to go to another node.
+            // Close keep-alive connections, so that their clients reconnect to another node.
             let ends = is_late || *attended.stopping.borrow() || attended.api.sends_away();
             if ends && !stays {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
-            // A peer's connection does not wait at the gate of clients.
+            // An upgraded peer connection is exempt from client backpressure.
             attended.hand.is_peers.store(stays, Ordering::Relaxed);
             attended.hand.is_busy.store(stays, Ordering::Relaxed);
             Ok::<_, Infallible>(response)
@@ -330,7 +329,8 @@ pub async fn attend<S>(
     }
 }
 
-/// Answers one request for which there is no room.
+/// Handles a single request on a connection over the limit. Clients get 503; peers and health
+/// probes are served.
 async fn turn_away(stream: Stream, from: SocketAddr, api: Arc<Api>) {
     let connection = Arc::new(http::Connection::new(stream.binding()));
     let builder = api.connection();
@@ -393,7 +393,7 @@ mod tests {
             let heard = tokio::time::timeout(Duration::from_secs(60), heard).await;
             assert_eq!(heard.expect("it is heard"), None, "{word:?}");
         }
-        // A task that has used up its turn when it asks.
+        // A task that has exhausted its cooperative budget must still see the signal.
         let (stop, mut stopped) = watch::channel(false);
         let stopping = stopped.clone();
         let heard = tokio::spawn(async move {

@@ -1,8 +1,10 @@
-//! Notices when a node's data directory is deleted or replaced while the node runs.
+//! Detects deletion or replacement of the data directory while the node is running.
 //!
-//! The system lets a process go on with deleted files, so such a node would acknowledge writes that
-//! are lost when it ends. Promises: within seconds the node says so and ends; the items that it
-//! held come back from its peers.
+//! A process can keep using unlinked files, so such a node would acknowledge writes that are lost
+//! when it exits.
+//!
+//! Guarantees: the node reports the loss and exits within seconds. After a restart it rebuilds its
+//! data from its peers.
 
 use std::io::ErrorKind;
 use std::os::unix::fs::MetadataExt;
@@ -12,10 +14,10 @@ use std::time::Duration;
 
 use crate::node::Node;
 
-/// How often the directory is checked.
+/// Interval between checks of the data directory.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Identifies a file or folder: its path, device and inode number.
+/// The path, device and inode number of a file or directory.
 type Mark = (PathBuf, u64, u64);
 
 fn mark(path: &Path) -> std::io::Result<Mark> {
@@ -23,7 +25,7 @@ fn mark(path: &Path) -> std::io::Result<Mark> {
     Ok((path.to_owned(), found.dev(), found.ino()))
 }
 
-/// The directory, and the databases in it.
+/// Returns the identities of the data directory and of the database files in it.
 fn marks(dir: &Path) -> std::io::Result<Vec<Mark>> {
     let mut marks = vec![mark(dir)?];
     for entry in std::fs::read_dir(dir)? {
@@ -35,8 +37,8 @@ fn marks(dir: &Path) -> std::io::Result<Vec<Mark>> {
     Ok(marks)
 }
 
-/// The first of these that is gone or was replaced. A file that cannot be checked counts as
-/// present.
+/// Returns the first path that was deleted or replaced, if any. A file that cannot be checked
+/// counts as present.
 fn lost(marks: &[Mark]) -> Option<&Path> {
     let is_lost = |(path, dev, ino): &&Mark| match std::fs::metadata(path) {
         Ok(found) => (found.dev(), found.ino()) != (*dev, *ino),
@@ -45,8 +47,8 @@ fn lost(marks: &[Mark]) -> Option<&Path> {
     marks.iter().find(is_lost).map(|(path, ..)| path.as_path())
 }
 
-/// Checks for as long as the node runs. Returns the path that was lost; none when the node has
-/// ended.
+/// Polls the data directory and returns the first path that is deleted or replaced. Returns `None`
+/// if the node stops first.
 pub async fn watch(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
     let looked = tokio::task::spawn_blocking(move || marks(&dir)).await;
     let Ok(Ok(marks)) = looked else {
@@ -59,7 +61,8 @@ pub async fn watch(dir: PathBuf, node: Weak<Node>) -> Option<PathBuf> {
         let marks = marks.clone();
         let looked = tokio::task::spawn_blocking(move || lost(&marks).map(Path::to_owned)).await;
         if let Ok(Some(path)) = looked {
-            // A node that has stopped to be admitted again may have set its files aside itself.
+            // A node that is stopping to repeat its admission check may have moved the files
+            // itself.
             let runs = node.upgrade().is_some_and(|node| !node.is_draining());
             return runs.then_some(path);
         }
@@ -80,7 +83,7 @@ mod tests {
         std::fs::write(dir.join("note"), "").expect("written");
         let before = marks(&dir).expect("it is there");
         assert_eq!((before.len(), lost(&before)), (2, None));
-        // Another file of the same name.
+        // Replace the database with a different file of the same name.
         std::fs::write(dir.join("other"), "").expect("written");
         std::fs::rename(dir.join("other"), &file).expect("renamed");
         assert_eq!(lost(&before), Some(file.as_path()));

@@ -1,8 +1,8 @@
-//! The lookout: warnings that a node logs about itself and the other members.
+//! Logs warnings about the health of this node and its peers.
 //!
-//! Promises: the log of a single node tells when that node heard no other member any more, which
-//! members it did not hear, whose clock was off, and which of its settings have no effect. Each is
-//! logged once when it begins, and once when it is over.
+//! Guarantees: one node's log shows when that node was isolated, which members were unreachable,
+//! whose clock was skewed, and which of its settings have no effect. Each problem is logged once
+//! when it starts and once when it is resolved.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
@@ -11,28 +11,28 @@ use std::time::Duration;
 use crate::config::Config;
 use crate::node::{ClusterView, MemberView, Node};
 
-/// How often the lookout looks. It logs what it sees twice in a row, so that a short restart is not
-/// logged.
+/// Interval between health checks. A problem is only logged after two consecutive checks, so that a
+/// quick restart causes no warning.
 const LOOK: Duration = Duration::from_secs(5);
-/// How often a starting node is asked which shape its cluster has.
+/// Interval at which a starting node polls for the cluster's partition and replica counts.
 const SHAPE_LOOK: Duration = Duration::from_millis(500);
-/// How far a clock may be from the others, in microseconds. The alert `KinfoldClockOff` has the
-/// same limit.
+/// Clock skew above which a warning is logged, in microseconds. The `KinfoldClockOff` alert uses
+/// the same threshold.
 const MAX_CLOCK_OFF_US: i64 = 1_000_000;
 
-/// A trouble that the lookout logs.
+/// A cluster health problem that is logged as a warning.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Trouble {
-    /// This node hears no other member.
+    /// This node cannot reach any other member.
     CutOff,
-    /// This node does not hear this member.
+    /// This node cannot reach the named member.
     Silent(Arc<str>),
-    /// This member's clock is off.
+    /// The named member's clock is too far from the cluster median.
     Clock(Arc<str>),
 }
 
 impl Trouble {
-    /// The line that says that the trouble is over.
+    /// Returns the log message for when the problem is resolved.
     fn over(&self) -> String {
         match self {
             Trouble::CutOff => "this node hears other members again".to_owned(),
@@ -44,8 +44,8 @@ impl Trouble {
     }
 }
 
-/// How far each clock is ahead of the median of all, in microseconds. The cluster goes by the
-/// median, see [`crate::protocol::expiry::SharedClock`].
+/// Returns each live member's clock offset from the median, in microseconds. Cluster time follows
+/// the median, see [`crate::protocol::expiry::ClusterClock`].
 fn clocks(view: &ClusterView) -> Vec<(&MemberView, i64)> {
     let heard = view.members.iter().filter(|member| member.up);
     let heard = heard.filter_map(|member| Some((member, member.clock_offset_us?)));
@@ -59,7 +59,7 @@ fn clocks(view: &ClusterView) -> Vec<(&MemberView, i64)> {
     clocks
 }
 
-/// The present troubles, each with its log line.
+/// Returns the current health problems with their log messages.
 fn troubles(view: &ClusterView) -> BTreeMap<Trouble, String> {
     let others = view.members.iter().filter(|member| member.node != view.node);
     let silent: Vec<&MemberView> = others.clone().filter(|member| !member.up).collect();
@@ -88,7 +88,8 @@ fn troubles(view: &ClusterView) -> BTreeMap<Trouble, String> {
     found
 }
 
-/// The troubles that were seen at the last look, and those that were logged.
+/// Debounces health warnings by tracking the problems of the previous check and those already
+/// logged.
 #[derive(Default)]
 struct Lookout {
     seen: BTreeSet<Trouble>,
@@ -96,7 +97,7 @@ struct Lookout {
 }
 
 impl Lookout {
-    /// The lines to log: first of troubles that have begun, then of those that are over.
+    /// Runs one health check. Returns the log messages for new problems and for resolved problems.
     fn look(&mut self, view: &ClusterView) -> (Vec<String>, Vec<String>) {
         let now = troubles(view);
         let over = self.told.iter().filter(|trouble| !now.contains_key(trouble));
@@ -113,7 +114,8 @@ impl Lookout {
     }
 }
 
-/// Settings of the config that differ from the shape which the cluster was founded with.
+/// Returns a warning for each configured partition or replica count that differs from the value
+/// fixed at bootstrap.
 fn misshapen(config: &Config, partitions: u32, replicas: u32) -> Vec<String> {
     let shape = [
         ("cluster.partitions", config.cluster.partitions, partitions),
@@ -130,7 +132,8 @@ fn misshapen(config: &Config, partitions: u32, replicas: u32) -> Vec<String> {
     .collect()
 }
 
-/// Logs which settings have no effect, as soon as the cluster's shape is known.
+/// Waits until the cluster's partition and replica counts are known, then logs the settings that
+/// have no effect.
 async fn tell_of_shape(node: &Weak<Node>, config: &Config) {
     while let Some(node) = node.upgrade() {
         if let Some((partitions, replicas)) = node.shape() {
@@ -144,7 +147,7 @@ async fn tell_of_shape(node: &Weak<Node>, config: &Config) {
     }
 }
 
-/// Looks until the node has ended.
+/// Runs periodic health checks until the node is dropped.
 pub async fn watch(node: Weak<Node>, config: Config) {
     tell_of_shape(&node, &config).await;
     let mut lookout = Lookout::default();
@@ -166,7 +169,8 @@ mod tests {
     use super::*;
     use crate::config::NodeSettings;
 
-    /// Members of these names, up or not, with clocks that are so many seconds ahead of a's.
+    /// Builds node `a`'s cluster view from tuples of member name, liveness and clock offset in
+    /// seconds.
     fn view(members: &[(&str, bool, i64)]) -> ClusterView {
         let members = members.iter().map(|(name, up, ahead_s)| MemberView {
             node: (*name).into(),
@@ -193,7 +197,8 @@ mod tests {
         }
     }
 
-    /// What is logged of a state that lasts, and when it is over.
+    /// Returns the warnings for a persistent cluster state, and asserts that each is logged once
+    /// and later resolved.
     fn told(members: &[(&str, bool, i64)]) -> Vec<String> {
         let mut lookout = Lookout::default();
         assert_eq!(lookout.look(&view(members)), Default::default(), "too early");

@@ -1,10 +1,12 @@
-//! Brings along the items of a cluster of one node that gave itself up.
+//! Imports the items of an abandoned single-node cluster into the cluster that the node has joined.
 //!
-//! Its store lies in a folder of its own. The node writes each of its values to the cluster that it
-//! has joined, as a client would: to the item's owners, with the table's quorum. Tables that the
-//! cluster has never had are made first. Promises: no value is dropped silently; a value that meets
-//! another becomes its sibling; values without a table of that name and kind stay where they are,
-//! and the log says so; a process that ends halfway begins again at the next start.
+//! The old store is kept in a subdirectory. The node writes each value as a client would, to the
+//! item's replicas with the table's quorum. Tables that the new cluster has never had are created
+//! first.
+//!
+//! Guarantees: no value is dropped silently. A value that conflicts with an existing one becomes
+//! its sibling. Values without a compatible table stay in the old store, and a warning is logged.
+//! An interrupted import restarts at the next startup.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -24,14 +26,14 @@ use crate::protocol::once::Once;
 use crate::store::Store;
 use crate::store::sqlite::{Options, SqliteStore};
 
-/// How the name of a folder begins once everything in it was brought along.
+/// Prefix added to the directory name of an abandoned store once its import has finished.
 const DONE: &str = "done-";
-/// How long one write may take.
+/// Timeout for writing one imported value, in milliseconds.
 const TIMEOUT_MS: u64 = 10_000;
-/// How long to wait for a node that is not ready yet, or a quorum that is not there.
+/// Delay before retrying when the node is not ready or a quorum is unavailable.
 const AGAIN: Duration = Duration::from_secs(1);
 
-/// Brings along the items of all such folders.
+/// Imports every abandoned store found in `data_dir`.
 pub async fn all(node: Arc<Node>, data_dir: PathBuf) {
     let entries = std::fs::read_dir(&data_dir).into_iter().flatten().flatten();
     let is_left = |path: &PathBuf| {
@@ -50,7 +52,8 @@ pub async fn all(node: Arc<Node>, data_dir: PathBuf) {
     }
 }
 
-/// A table as it was in the old cluster, and as it is in the present one.
+/// A table of the abandoned cluster, and the compatible table of the current cluster if there is
+/// one.
 struct Moved {
     was: Arc<Table>,
     is: Option<Arc<Table>>,
@@ -126,11 +129,13 @@ async fn one(node: &Arc<Node>, path: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Writes one value; false when it is refused for good.
+/// Writes one value, retrying transient failures. Returns false if the write is rejected
+/// permanently.
 async fn write(node: &Arc<Node>, table: &Table, key: &ItemKey, ask: &Ask) -> bool {
     let (_, partition_key, sort_key) = key.parts();
     let definition = &table.definition;
-    // A write that may have been stored is sent again under the same name, and counts as one write.
+    // Use the value as the idempotency key, so that retries of a write that may have been stored
+    // are deduplicated.
     let name: &[u8] = match ask {
         Ask::Put { value, .. } => value,
         _ => b"",

@@ -1,7 +1,7 @@
-//! Applies a changed config to a running node.
+//! Applies a reloaded config to a running node.
 //!
-//! Promises: changed tables and the settings for the upkeep of replicas count at once, and
-//! `stop_delay` when the node stops. The secrets and the certificate are read again in any case.
+//! Guarantees: table definitions and repair settings take effect immediately, and `stop_delay` at
+//! shutdown. The secrets and the certificate are re-read periodically, even without a reload.
 
 use std::sync::Weak;
 
@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::node::{ConfigTables, Node};
 use crate::protocol::machine::Upkeep;
 
-/// The config's settings for the upkeep of replicas.
+/// Extracts the anti-entropy, tombstone GC and background work settings from the config.
 pub fn upkeep(config: &Config) -> Upkeep {
     Upkeep {
         exchange_interval_ms: config.cluster.exchange_interval.as_millis() as u64,
@@ -20,7 +20,7 @@ pub fn upkeep(config: &Config) -> Upkeep {
     }
 }
 
-/// The config's tables.
+/// Extracts the table definitions from the config.
 pub fn tables(config: &Config) -> ConfigTables {
     let (tables, named) = (config.tables.iter(), config.named.iter());
     ConfigTables {
@@ -30,7 +30,7 @@ pub fn tables(config: &Config) -> ConfigTables {
     }
 }
 
-/// Applies each config that comes, until the node has ended or the sender is dropped.
+/// Applies each reloaded config until the node or the sender is dropped.
 pub async fn follow(mut reloads: watch::Receiver<Config>, node: Weak<Node>) {
     reloads.mark_unchanged();
     while reloads.changed().await.is_ok() {

@@ -1,17 +1,17 @@
-//! Sets how the system schedules a node's threads.
+//! Sets the OS scheduling policy of a node's threads.
 //!
-//! Promises: on Linux, a thread for which [`apply`] was called with [`Scheduling::Batch`], and
-//! every thread that it starts later, interrupts no other thread when it wakes up. Where the system
-//! has no such means or refuses it, threads are scheduled as usual, and the log says so.
+//! Guarantees: on Linux, after [`apply`] with [`Scheduling::Batch`], the calling thread and the
+//! threads it spawns do not preempt other threads when they wake up. If the kernel rejects the
+//! policy, that is logged and the default applies, as it does on other platforms.
 
 use crate::config::Scheduling;
 
-/// Sets the scheduling of the calling thread and of all threads that it starts later.
+/// Sets the scheduling policy of the calling thread. Threads that it spawns later inherit the
+/// policy.
 #[cfg(target_os = "linux")]
 pub fn apply(scheduling: Scheduling) {
     match scheduling {
-        // The operator may have started this program with another policy than the usual one, and
-        // that policy stays.
+        // Keep the inherited policy, which the operator may have chosen deliberately.
         Scheduling::Normal => {}
         Scheduling::Batch => {
             if let Err(error) = set(libc::SCHED_BATCH) {
@@ -21,13 +21,12 @@ pub fn apply(scheduling: Scheduling) {
     }
 }
 
-/// Lets the calling thread, and all threads that it starts later, run only while no other program
-/// wants the processor: for programs that may share a machine with a node. A policy that was chosen
-/// at the program's start, as with chrt(1), stays.
+/// Switches the calling thread, and the threads it spawns, to `SCHED_IDLE`. Used by commands that
+/// may share a machine with a node. Keeps a non-default policy, such as one set with chrt(1).
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 pub fn stand_back() {
-    // SAFETY: it takes and returns integers; 0 is the thread that calls.
+    // SAFETY: `sched_getscheduler` only takes and returns integers. PID 0 is the calling thread.
     let is_usual = unsafe { libc::sched_getscheduler(0) } == libc::SCHED_OTHER;
     if is_usual && let Err(error) = set(libc::SCHED_IDLE) {
         tracing::debug!(%error, "this program is scheduled as usual");
@@ -37,20 +36,20 @@ pub fn stand_back() {
 #[cfg(target_os = "linux")]
 #[allow(unsafe_code)]
 fn set(policy: libc::c_int) -> std::io::Result<()> {
-    // SAFETY: `sched_param` holds only integers, so that all zeros are a valid value: priority 0,
-    // the only one that these policies have.
+    // SAFETY: `sched_param` contains only integers, so all zeros is a valid value. It means
+    // priority 0, the only priority these policies allow.
     let parameters: libc::sched_param = unsafe { std::mem::zeroed() };
-    // SAFETY: the parameters outlive the call; thread 0 is the one that calls.
+    // SAFETY: `parameters` outlives the call. PID 0 is the calling thread.
     match unsafe { libc::sched_setscheduler(0, policy, &raw const parameters) } {
         0 => Ok(()),
         _ => Err(std::io::Error::last_os_error()),
     }
 }
 
-/// Other systems have no such means.
+/// Does nothing: scheduling policies are only supported on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn apply(_: Scheduling) {}
 
-/// Other systems have no such means.
+/// Does nothing: idle scheduling is only supported on Linux.
 #[cfg(not(target_os = "linux"))]
 pub fn stand_back() {}

@@ -1,8 +1,8 @@
-//! A node's secrets: reads the files that its config names for access, and reads them again.
+//! Loads and periodically reloads a node's cluster secret and TLS files.
 //!
-//! Promises: a node does not start without the secret and the certificate that its config names.
-//! Both are read again every [`LOOK`], and count for all parts of the node at once. A file that
-//! cannot be used any more changes nothing, and the log says so until it is mended.
+//! Guarantees: a node does not start unless the configured secret and certificate load. Both are
+//! reloaded every [`RELOAD_INTERVAL`], and changes apply to all components at once. If a reload
+//! fails, the error is logged and the previous contents stay in effect.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,14 +23,15 @@ use crate::protocol::access::{Mode, Posture};
 use crate::secret::{Secrets, Shared};
 use crate::transport::http::{self, Closure, PeerTls};
 
-/// What the log adds about a file that cannot be used.
+/// Appended to the log message when a secret or certificate fails to reload.
 const KEPT: &str = "what was read before still counts";
-/// How often the files are read again: changes are promised to count within ten seconds.
+/// Interval between reloads of the secret and TLS files. The documentation guarantees that changes
+/// take effect within ten seconds.
 const LOOK: Duration = Duration::from_secs(5);
-/// How long before a certificate's end the log begins to warn.
+/// A warning is logged once the certificate expires within this many seconds.
 const SOON_S: i64 = 14 * 86_400;
 
-/// The config's settings for access, and the files that they name.
+/// A node's cluster secret, TLS certificate and trusted CAs, with the related settings.
 pub struct NodeSecrets {
     config: Config,
     bound: SocketAddr,
@@ -39,12 +40,12 @@ pub struct NodeSecrets {
     certificate: Option<Certificate>,
     authorities: Option<Authorities>,
     peer_tls: Option<PeerTls>,
-    /// Connections that came without TLS though this node has a certificate.
+    /// Number of plaintext connections accepted although this node has a certificate.
     plain: AtomicU64,
 }
 
 impl NodeSecrets {
-    /// Reads the files that the config names, for a node that listens at this address.
+    /// Loads the configured secret and TLS files for a node that listens on `listen_addr`.
     pub fn open(config: &Config, bound: SocketAddr) -> anyhow::Result<Self> {
         let (access, tls) = (&config.access, &config.tls);
         let secrets = access.secret_file.as_deref().map(Secrets::read);
@@ -72,7 +73,7 @@ impl NodeSecrets {
         })
     }
 
-    /// Logs what this node is open to, if other machines can reach it.
+    /// Logs a warning if the node listens on a non-loopback address without authentication or TLS.
     pub fn tell(&self) {
         if self.bound.ip().is_loopback() {
             return;
@@ -93,8 +94,8 @@ impl NodeSecrets {
         }
     }
 
-    /// Why peers that trust the same authorities will not connect to this node; none if they will.
-    /// `now_s` counts from 1970.
+    /// Returns the reason why peers with the same CAs would reject this node's certificate, or
+    /// `None` if they would accept it. `now_s` is Unix time in seconds.
     pub fn distrust(&self, now_s: i64) -> Option<String> {
         let (certificate, authorities) = (self.certificate.as_ref()?, self.authorities.as_ref()?);
         let advertised = self.config.node.advertise.as_deref();
@@ -110,12 +111,14 @@ impl NodeSecrets {
         ))
     }
 
-    /// How this node introduces itself to peers, and what they have to prove.
+    /// Returns this node's identity for peer connections, with its peer authentication and TLS
+    /// settings.
     pub fn identity(&self, name: &str, address: &str) -> http::Identity {
         http::Identity::new(name, address).closed(self.closure.clone(), self.peer_tls.clone())
     }
 
-    /// What clients have to prove. `is_of_first`: whether kinfold 0.1 made the data directory.
+    /// Builds the access control settings for client requests. If kinfold 0.1 created the data
+    /// directory, unknown `Host` headers only cause a warning.
     pub fn guard(&self, is_of_first: bool) -> Guard {
         let access = &self.config.access;
         let named = access.hosts.iter().map(|host| host.to_ascii_lowercase());
@@ -138,18 +141,18 @@ impl NodeSecrets {
         }
     }
 
-    /// How this node is secured, as other nodes are told.
+    /// Returns the authentication mode and secret fingerprints that this node reports to its peers.
     pub fn posture(&self) -> Posture {
         let secrets = self.secrets.as_ref().map(|secrets| secrets.get().marks());
         Posture { mode: self.config.access.mode(), secrets: secrets.unwrap_or_default() }
     }
 
-    /// The certificate that is shown to clients and peers that connect with TLS.
+    /// Returns the TLS server certificate, or `None` if TLS is not configured.
     pub fn certificate(&self) -> Option<Certificate> {
         self.certificate.clone()
     }
 
-    /// Counts a plain connection. Returns whether it is to be refused.
+    /// Counts a plaintext connection. Returns true if it must be rejected because TLS is required.
     pub fn on_plain(&self) -> bool {
         if self.certificate.is_some() {
             self.plain.fetch_add(1, Ordering::Relaxed);
@@ -157,7 +160,7 @@ impl NodeSecrets {
         self.config.tls.required
     }
 
-    /// The metrics of this module.
+    /// Returns the metrics for peer authentication, plaintext connections and certificate expiry.
     pub fn families(&self, clock: &dyn Clock) -> Vec<Family> {
         let mut families = Vec::new();
         let mut add = |name, help, samples| families.push(Family { name, help, samples });
@@ -183,7 +186,7 @@ impl NodeSecrets {
         families
     }
 
-    /// Reads the files again, and returns what is wrong with them. Blocks.
+    /// Reloads the secret and TLS files and returns any error messages. Performs blocking I/O.
     fn look(&self, now_s: i64) -> Vec<String> {
         let mut faults = Vec::new();
         if let (Some(file), Some(shared)) = (&self.config.access.secret_file, &self.secrets) {
@@ -207,7 +210,8 @@ impl NodeSecrets {
         faults
     }
 
-    /// Reads the files again and again, and tells the other nodes, until the node has ended.
+    /// Periodically reloads the secret and TLS files and publishes the node's security status,
+    /// until the node is dropped.
     pub async fn watch(self: Arc<Self>, node: std::sync::Weak<Node>, clock: Arc<dyn Clock>) {
         let mut told = Vec::new();
         let mut told_of_end = false;

@@ -1,8 +1,9 @@
-//! Starts a node: wires its parts to each other.
+//! Starts a node by creating and connecting its components.
 //!
-//! Only this file and the waiting room name the adapters: SQLite behind the store's trait, the
-//! sandbox behind that of the guests, HTTP behind that of the transport. Promise: nothing is served
-//! before the node knows its tables.
+//! Only this module and the placeholder node refer to the concrete adapters: SQLite for the store,
+//! the WASM sandbox for modules, and HTTP for the transport.
+//!
+//! Guarantees: no request is served before the node knows its tables.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -36,7 +37,7 @@ use crate::store::sqlite::{self, Options, SqliteStore};
 use crate::transport::Deliver;
 use crate::transport::http::HttpTransport;
 
-/// Gives the node its modules, from the registry and the sandbox.
+/// Gives the node access to WASM modules through the on-disk registry and the sandbox.
 struct ModuleShelf {
     registry: Arc<Registry>,
     dice: std::sync::Mutex<Dice>,
@@ -100,9 +101,9 @@ impl Modules for ModuleShelf {
     }
 }
 
-/// Ends the process, since the system's cache of the store may be lost. A node that starts again
-/// reads what the disk has, and its peers bring the rest. The last line says so; no client was told
-/// that the write is stored.
+/// Logs the error and exits, because the page cache cannot be trusted after a failed fsync. The
+/// write was never acknowledged. After a restart, the node reads its state from disk and gets the
+/// rest from its peers.
 fn end_after_failed_commit(node: &str, error: &StoreError) {
     logging::say(&format!(
         "kinfold: node {node} ends, because its disk did not keep what was written ({error}); \
@@ -111,7 +112,7 @@ fn end_after_failed_commit(node: &str, error: &StoreError) {
     std::process::exit(EXIT_FAILED_SYNC);
 }
 
-/// Ends the process when the node's data directory was deleted or replaced.
+/// Exits the process if the data directory is deleted or replaced.
 async fn end_without_directory(name: String, dir: PathBuf, node: Weak<Node>) {
     if let Some(lost) = directory::watch(dir, node).await {
         logging::say(&format!(
@@ -123,14 +124,14 @@ async fn end_without_directory(name: String, dir: PathBuf, node: Weak<Node>) {
     }
 }
 
-/// The workers that run modules, and the layers between them and the node.
+/// Builds the module runner: the worker pool, wrapped in the layers between it and the node.
 fn guests(workers: Arc<Workers>, clock: &Arc<dyn Clock>) -> Arc<dyn Guests> {
     let guarded = Arc::new(Guarded::new(workers, clock.clone()));
     let with_stand_ins = Arc::new(StandIns::new(guarded, clock.clone()));
     Arc::new(Sharing::new(with_stand_ins, clock.clone()))
 }
 
-/// The parts that outlive the connections.
+/// The components of a running node, which are shut down after its connections have closed.
 pub(super) struct Parts {
     pub node: Arc<Node>,
     pub store: Arc<SqliteStore>,
@@ -139,10 +140,10 @@ pub(super) struct Parts {
     pub metrics: Arc<Metrics>,
 }
 
-/// How often to look whether the node has its lost data back from its peers.
+/// Interval between checks of whether the node has finished rebuilding lost data from its peers.
 const FILLED_LOOK: Duration = Duration::from_millis(500);
 
-/// Lets the store forget that it lost data, once the node's peers have brought it back.
+/// Waits until the rebuild from peers has finished, then clears the store's data loss flag.
 async fn tell_when_filled(node: Arc<Node>, store: Arc<SqliteStore>) {
     while !node.is_filled() {
         tokio::time::sleep(FILLED_LOOK).await;
@@ -155,12 +156,12 @@ async fn tell_when_filled(node: Arc<Node>, store: Arc<SqliteStore>) {
     }
 }
 
-/// Stores a record of the node's own, durably. Blocks.
+/// Writes a node metadata record and blocks until it is durable.
 fn put_record(store: &SqliteStore, name: &'static str, bytes: Vec<u8>) -> anyhow::Result<()> {
     let (done, stored) = std::sync::mpsc::sync_channel(1);
     let bytes = bytes.into();
     let answer = Box::new(move |reply| {
-        // The receiver waits below.
+        // The send cannot fail, because this function blocks on the receiver.
         let _gone = done.send(reply);
     });
     store.submit(StoreRequest::PutMeta { name, bytes }, answer);
@@ -175,7 +176,7 @@ fn put_record(store: &SqliteStore, name: &'static str, bytes: Vec<u8>) -> anyhow
     Ok(())
 }
 
-/// Logs a warning when a node whose config has tables founds an empty cluster.
+/// Logs a warning if a node whose config defines tables has bootstrapped an empty cluster.
 fn tell_of_founding(config: &Config, node: &Node) {
     if node.has_founded() && config.node.tells_founding && !config.tables.is_empty() {
         let data_dir = std::path::absolute(&config.node.data_dir).unwrap_or_default();
@@ -187,7 +188,8 @@ fn tell_of_founding(config: &Config, node: &Node) {
     }
 }
 
-/// What a node remembers of its cluster. A store that lost items says so in it.
+/// Loads the persisted membership state, or `None` for a new node. Marks the node for a rebuild if
+/// its store lost items or is stale.
 fn remembered(store: &SqliteStore, entry: &Entry, dir: &Path) -> anyhow::Result<Option<Persisted>> {
     let record = store.meta(MEMBERSHIP_RECORD).context("the membership record cannot be read")?;
     let mut persisted = match &record {
@@ -208,7 +210,6 @@ fn remembered(store: &SqliteStore, entry: &Entry, dir: &Path) -> anyhow::Result<
     Ok(persisted)
 }
 
-/// Opens the store of a node.
 async fn open_store(config: &Config, dice: &mut Dice) -> anyhow::Result<Arc<SqliteStore>> {
     let durability = match config.node.durability {
         Durability::Commit => sqlite::Durability::Commit,
@@ -223,10 +224,10 @@ async fn open_store(config: &Config, dice: &mut Dice) -> anyhow::Result<Arc<Sqli
     Ok(tokio::task::spawn_blocking(move || SqliteStore::open(options)).await??)
 }
 
-/// What runs modules, and the built-in ones.
+/// The module registry, the worker pool and the built-in modules.
 type Prepared = (Arc<Registry>, Arc<Workers>, Vec<(&'static str, ModuleInfo)>);
 
-/// Opens the sandbox and its registry, and compiles the built-in modules.
+/// Opens the WASM sandbox and the module registry, and compiles the built-in modules.
 async fn open_sandbox(config: &Config) -> anyhow::Result<Prepared> {
     let limits = SandboxLimits {
         fuel: config.sandbox.fuel,
@@ -249,10 +250,10 @@ async fn open_sandbox(config: &Config) -> anyhow::Result<Prepared> {
     prepared.await?
 }
 
-/// Stores what a later start has to know of this one.
+/// Persists the metadata that the next startup's admission check needs.
 ///
-/// This is done before any peer hears of this life: if the node forgot a start that its peers know,
-/// they would take it for later than its directory.
+/// This must happen before any peer learns of this incarnation. Otherwise peers could know of a
+/// start that the data directory does not, and would consider the directory stale.
 async fn note_start(
     store: Arc<SqliteStore>,
     membership: Vec<u8>,
@@ -277,8 +278,8 @@ async fn note_start(
     stored.await?
 }
 
-/// Compiles the tables' modules, so that the first request need not wait for that. The cache of
-/// compiled code makes it quick.
+/// Precompiles the tables' modules so that the first request does not wait for compilation. The
+/// compiled code cache usually makes this fast.
 async fn load_modules(registry: Arc<Registry>, wanted: Vec<Digest>) -> anyhow::Result<()> {
     let loading = tokio::task::spawn_blocking(move || {
         for digest in wanted {
@@ -349,7 +350,7 @@ pub(super) async fn start(
     Ok(Parts { node, store, transport, workers, metrics })
 }
 
-/// Connects a node to its peers, and carries out its first effects.
+/// Creates the peer transport and starts the node with its initial effects.
 fn connect(
     config: &Config,
     admission: &Admission,

@@ -1,8 +1,8 @@
-//! Tells systemd the state of this process, by sd_notify(3).
+//! Reports the process state to systemd through sd_notify(3).
 //!
-//! Promises: a node counts as started once it serves, or has waited for other nodes for some
-//! seconds: the first of several is not to hold up the start of the next. Without a supervisor,
-//! nothing is sent.
+//! Guarantees: a node reports readiness once it serves requests, or after waiting a few seconds for
+//! its peers, so that the first node does not block the startup of the next. Nothing is sent when
+//! not running under systemd.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -11,10 +11,10 @@ use sd_notify::NotifyState;
 
 use crate::node::Node;
 
-/// How long a node waits for others before it counts as started all the same: some rounds of
-/// asking, so that a lone node, or a node of a healthy cluster, serves by then.
+/// How long a node waits for its peers before it reports readiness to systemd anyway. Long enough
+/// for a single node, or a member of a healthy cluster, to start serving.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// How often a starting node is asked whether it serves.
+/// Interval between readiness checks of a starting node.
 const LOOK: Duration = Duration::from_millis(10);
 
 fn tell(states: &[NotifyState<'_>]) {
@@ -23,7 +23,8 @@ fn tell(states: &[NotifyState<'_>]) {
     }
 }
 
-/// Tells systemd when the node serves; if that takes long, first that it waits for others.
+/// Notifies systemd once the node is serving. If that takes longer than `READY_TIMEOUT`, first
+/// reports that the node is waiting for peers.
 pub async fn tell_start(node: Weak<Node>) {
     let serves = async {
         while node.upgrade().is_some_and(|node| node.readiness().is_err()) {
@@ -36,7 +37,8 @@ pub async fn tell_start(node: Weak<Node>) {
     }
 }
 
-/// Tells systemd after a while that the node waits for others. Never returns.
+/// Reports to systemd, after `READY_TIMEOUT`, that the node has started and is waiting for peers.
+/// Never returns.
 pub async fn tell_waiting() {
     tokio::time::sleep(PATIENCE).await;
     let waiting = NotifyState::Status("waiting for other nodes; /readyz says why");
@@ -44,7 +46,7 @@ pub async fn tell_waiting() {
     std::future::pending().await
 }
 
-/// The config is being read again.
+/// Notifies systemd that a config reload has started.
 pub fn tell_reloading() {
     match NotifyState::monotonic_usec_now() {
         Ok(now) => tell(&[NotifyState::Reloading, now]),
@@ -52,12 +54,12 @@ pub fn tell_reloading() {
     }
 }
 
-/// The config was read again.
+/// Notifies systemd that a config reload has finished.
 pub fn tell_reloaded() {
     tell(&[NotifyState::Ready]);
 }
 
-/// The node was told to stop.
+/// Notifies systemd that the node is shutting down.
 pub fn tell_stopping() {
     let finishing = NotifyState::Status("finishing what is in flight");
     tell(&[NotifyState::Stopping, finishing]);

@@ -1,8 +1,8 @@
-//! The waiting room: where a node waits until it is known whether it may take part.
+//! An in-memory placeholder node that serves the port while the admission check is pending.
 //!
-//! Promises: it listens, answers `/healthz`, says on `/readyz` why the node waits, and tells other
-//! nodes that ask what this node is; it never touches the disk. A node whose directory says that it
-//! left or was removed goes on telling so, as long as it is asked to run.
+//! Guarantees: the placeholder responds to `/healthz`, gives the reason for waiting on `/readyz`,
+//! and responds to the admission queries of peers. It never touches the disk. A node that has left
+//! the cluster or was removed keeps reporting that for as long as it runs.
 
 use std::sync::Arc;
 
@@ -27,27 +27,29 @@ use crate::transport::Deliver;
 use crate::transport::http::ask;
 use crate::transport::http::{self, HttpTransport};
 
-/// What a node says of itself to other nodes that start.
+/// The status that a node reports in response to a peer's admission query.
 #[derive(Clone, Copy, Debug)]
 pub struct Presence {
     pub life: Life,
-    /// The cluster that its directory names, while the node takes no part.
+    /// The cluster recorded in the node's data directory. Only set while the node has not been
+    /// admitted.
     pub waits_for: Option<ClusterId>,
-    /// Whether its cluster never joins another one.
+    /// Whether the node never abandons its cluster to join another one.
     pub stays: bool,
 }
 
-/// What becomes of peers that connect.
+/// Determines how incoming peer connections are handled.
 #[derive(Clone)]
 pub enum Peers {
-    /// Admission has not decided yet. The node that comes after the waiting room answers these
-    /// peers, as if it had only taken long to start.
+    /// Hold the connection while the admission check is pending. The real node then takes it over,
+    /// so the peer only sees a slow start.
     Wait,
     KeepOff,
     Talk(Arc<HttpTransport>),
 }
 
-/// Answers `GET /internal/v1/peer`: questions about names, and peers that connect.
+/// Returns the handler for `GET /internal/v1/peer`, which serves admission queries and accepts peer
+/// connections.
 pub fn peer_handler(
     node: &Arc<Node>,
     peers: &watch::Sender<Peers>,
@@ -87,8 +89,8 @@ pub fn peer_handler(
     })
 }
 
-/// A node without a disk and modules, and what a new node does first. It is kept out of its cluster,
-/// unless it is `gone` from there.
+/// Creates a node with an in-memory store and no modules, and returns it with its initial effects.
+/// The node takes no part in the cluster unless `removed_membership` is set.
 fn make_node(
     identity: &Identity,
     gone: Option<Persisted>,
@@ -115,7 +117,7 @@ fn make_node(
     (node, first)
 }
 
-/// A node that waits.
+/// An in-memory node that responds to requests until the real node is admitted.
 pub struct WaitingRoom {
     node: Arc<Node>,
     transport: Arc<HttpTransport>,
@@ -126,8 +128,8 @@ pub struct WaitingRoom {
 }
 
 impl WaitingRoom {
-    /// Opens the waiting room on this listener. `gone` is the membership of a node that left or was
-    /// removed.
+    /// Starts a placeholder node on `listener`. `removed_membership` is the stored membership of a
+    /// node that has left or was removed.
     pub fn open(
         identity: &Identity,
         gone: Option<Persisted>,
@@ -148,7 +150,7 @@ impl WaitingRoom {
         let wire = secrets.identity(&identity.name, &identity.address);
         let asked = wire.clone();
         let transport = Arc::new(HttpTransport::new(wire.clone(), deliver));
-        // A node that only waits does not do what a new node does first.
+        // A node that is only waiting for admission must not run the startup effects of a new node.
         let first = if is_gone { first } else { Vec::new() };
         node.start(transport.clone(), first, move |cluster| {
             wire.join_cluster(cluster);
@@ -166,7 +168,7 @@ impl WaitingRoom {
         let (stop, stopped) = watch::channel(false);
         let (close, closed) = oneshot::channel::<()>();
         let closed = async move {
-            // A dropped sender means the same as a message from it.
+            // Dropping the sender also signals the close.
             let _gone = closed.await;
         };
         let accepting =
@@ -174,15 +176,14 @@ impl WaitingRoom {
         Ok(WaitingRoom { node, transport, peers, accepting, close, stop })
     }
 
-    /// Lets the node say that it waits for this reason.
+    /// Reports `reason` on `/readyz` and starts rejecting peer connections.
     pub fn say(&self, fault: Fault) {
         self.peers.send_replace(Peers::KeepOff);
         self.node.keep_out(fault);
     }
 
-    /// Closes the waiting room and leaves the listener to the next one. Connected clients are
-    /// answered before their connections close; peers are answered when the returned sender says
-    /// what becomes of them.
+    /// Stops the placeholder and releases the listener for the real node. Connected clients get
+    /// their responses first. Waiting peers are held until the returned sender sets a new policy.
     pub async fn close(self) -> anyhow::Result<watch::Sender<Peers>> {
         drop(self.close);
         self.accepting.await.context("accepting connections")?;

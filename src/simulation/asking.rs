@@ -1,7 +1,7 @@
-//! The requests of clients, and how long clients wait for answers.
+//! Client requests and their deadlines.
 //!
-//! Promises: when a paused process goes on, the requests in its sockets have aged by the pause, and
-//! it treats them as the server does; a write that begins to count after its client gave up is a
+//! A node that resumes after a pause handles queued requests as the server does, taking their age
+//! into account. A write that reaches the store after its client has timed out is an invariant
 //! violation.
 
 use std::collections::BTreeMap;
@@ -18,11 +18,11 @@ use crate::protocol::replica::{Draft, Mutation};
 use crate::protocol::sabotage::{Variant, broken};
 use crate::protocol::time::STANDSTILL_MS;
 
-/// How much later than its client's time a write may begin: clocks drift, and a process does not
-/// notice a delay shorter than this.
+/// How long after the client's deadline a write may still start. Covers clock drift and pauses too
+/// short for a node to detect.
 const GRACE_MS: u64 = STANDSTILL_MS + 10;
 
-/// Until when clients wait for the answers to their writes. Each value is written once.
+/// The client deadline of each write, keyed by its unique value.
 #[derive(Debug, Default)]
 pub(super) struct Patience {
     until_ms: BTreeMap<Bytes, u64>,
@@ -37,7 +37,8 @@ impl Patience {
         }
     }
 
-    /// How long ago the client of this write gave up.
+    /// Returns how far a write is past its deadline and grace period, or `None` if it is on time or
+    /// unknown.
     fn is_over_since(&self, draft: &Draft, now_ms: u64) -> Option<u64> {
         let until_ms = self.until_ms.get(draft.value.as_ref()?)?;
         now_ms.checked_sub(until_ms + GRACE_MS)
@@ -45,7 +46,8 @@ impl Patience {
 }
 
 impl World {
-    /// Sends a client's request to a node.
+    /// Sends an item request to a node. The `request` closure customizes a default raw read with `r
+    /// = w = 2`.
     pub fn ask(
         &mut self,
         node: usize,
@@ -56,7 +58,7 @@ impl World {
         self.next_request += 1;
         let id = RequestId(self.next_request);
         let Some(machine) = &self.nodes[node].machine else {
-            // No process listens: the client's connection is refused.
+            // The node is down, so the request never gets a response.
             return id;
         };
         let (Some(table), Some(ring)) = (machine.tables().get(table).cloned(), machine.ring())
@@ -100,7 +102,8 @@ impl World {
         id
     }
 
-    /// A process goes on, and reads what a client sent it meanwhile.
+    /// Handles a request that arrived while the node was paused. Rejects writes that have waited
+    /// too long.
     pub(super) fn on_asked(
         &mut self,
         node: usize,
@@ -117,7 +120,7 @@ impl World {
         self.step(node, Input::Client { request, item });
     }
 
-    /// A node gives its store a request: it must not be a write whose client gave up.
+    /// Reports a violation if a store request starts a write whose client has already timed out.
     pub(super) fn check_patience(&mut self, request: &StoreRequest) {
         let StoreRequest::Update { key, mutation, .. } = request else {
             return;

@@ -1,5 +1,5 @@
-//! Records what stores did with client writes, so that an exemption can test for its exact cause
-//! instead of for the presence of a fault.
+//! Records how stores handled client writes, so that a check is waived only for the exact
+//! documented cause and not whenever a fault was injected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -8,21 +8,21 @@ use bytes::Bytes;
 use crate::protocol::dot::Dot;
 use crate::protocol::id::ItemKey;
 
-/// One file's change log: the store's incarnation, which is the log id in cursors, and the file.
+/// Identifies a change log by store incarnation (the log id in cursors) and database file.
 type LogFile = (u64, u32);
 
-/// Facts about the stores that clients cannot observe. It grows with the run.
+/// Store-internal events that clients cannot observe. Memory use grows with the length of the run.
 #[derive(Debug, Default)]
 pub(super) struct StoreAudit {
-    /// When each dot of a client write was minted.
+    /// Creation time of each client write's dot.
     minted_ms: BTreeMap<Dot, u64>,
-    /// The values that were written by a coordinator whose shared clock was behind.
+    /// Values written by a coordinator whose estimate of cluster time was behind.
     slow_clock_values: BTreeSet<Bytes>,
     /// The highest sequence number that each change log ever assigned, across rollbacks.
     highest_sequences: BTreeMap<LogFile, u64>,
-    /// The logs whose node last started with a clock that was not ahead of their highest number.
+    /// Change logs whose node last started with its clock behind the log's highest sequence number.
     started_behind: BTreeSet<LogFile>,
-    /// The items whose change such a log gave a number that was not above all earlier ones.
+    /// Items whose change got a non-increasing sequence number from a log in `started_behind`.
     reused_sequences: BTreeSet<ItemKey>,
 }
 
@@ -37,17 +37,17 @@ impl StoreAudit {
         self.minted_ms.get(&dot).is_some_and(|ms| *ms >= since_ms)
     }
 
-    /// Records that a coordinator whose shared clock was behind wrote this value.
+    /// Records that a coordinator whose cluster clock was behind wrote this value.
     pub fn record_slow_clock(&mut self, value: Bytes) {
         self.slow_clock_values.insert(value);
     }
 
-    /// Returns whether a coordinator whose shared clock was behind wrote this value.
+    /// Returns whether a coordinator whose cluster clock was behind wrote this value.
     pub fn had_slow_clock(&self, value: &Bytes) -> bool {
         self.slow_clock_values.contains(value)
     }
 
-    /// Records that a starting node has its store continue the sequence numbers from this time.
+    /// Records that a starting node seeds its change log's sequence numbers from the time `now_us`.
     pub fn record_log_start(&mut self, incarnation: u64, now_us: u64) {
         let files = (incarnation, 0)..=(incarnation, u32::MAX);
         for (log, highest) in self.highest_sequences.range(files) {

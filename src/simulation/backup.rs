@@ -1,8 +1,8 @@
-//! Backs up a simulated cluster while clients write and everything fails, and restores the backup.
+//! Backs up a simulated cluster during writes and faults, then restores the backup.
 //!
-//! What must hold: each page of the backup fulfils the promises for lists, so that no earlier
-//! acknowledged write is missing, and nothing deleted is in it; a table that is restored from it,
-//! with every item sent twice, is equal to the backup.
+//! Invariants: every backup page meets the scan guarantees, so it contains all previously
+//! acknowledged writes and no deleted items. A table restored from the backup equals it, even if
+//! every item is sent twice.
 
 use std::collections::BTreeMap;
 
@@ -19,27 +19,25 @@ use crate::protocol::restored::restored;
 use crate::protocol::scan::KeyRange;
 use crate::protocol::siblings::SiblingSet;
 
-/// The table that is backed up: it has the most keys.
+/// The table to back up, chosen because it has the most keys.
 const TABLE: &str = "cold";
-/// The table into which the backup is restored.
 const RESTORED: &str = "restored";
-/// The name of the restore.
 const RUN: &str = "run";
-/// How long a healthy cluster may take for a change of tables, or for a backup.
+/// Time allowed for a healthy cluster to complete a backup or propagate a catalog change.
 const DONE_WITHIN_MS: u64 = 60_000;
 
-/// A client that makes one backup after the other.
+/// A simulated client that takes backups continuously.
 pub struct Backup {
     dice: Dice,
     asked: Option<(RequestId, PageAsk, u64)>,
     place: Place,
     taken: BTreeMap<ItemKey, SiblingSet>,
-    /// The last complete backup.
+    /// The most recent complete backup.
     whole: Option<BTreeMap<ItemKey, SiblingSet>>,
 }
 
 impl Backup {
-    /// The client for this seed.
+    /// Creates a backup client whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
         Backup {
             dice: Dice::from_seed(seed ^ 0x6261_636b_7570_7321),
@@ -50,11 +48,11 @@ impl Backup {
         }
     }
 
-    /// Takes the page that has arrived, and asks for the next.
+    /// Checks the pending page if it has arrived, then requests the next one.
     pub fn step(&mut self, world: &mut World, plan: &SimulationPlan, items: &[History]) {
         if let Some((id, ask, asked_ms)) = self.asked.take() {
             match world.pages.remove(&id) {
-                // A node that ends sends no answers.
+                // Wait only until a timeout, because a crashed node never responds.
                 None if world.now_ms < asked_ms + 2 * ask.timeout_ms => {
                     self.asked = Some((id, ask, asked_ms));
                     return;
@@ -71,7 +69,7 @@ impl Backup {
                     }
                     self.place = page.next.unwrap_or_default();
                 }
-                // The client asks another node for the page again.
+                // Retry the page on a random node.
                 Some(Err(_)) | None => {}
             }
         }
@@ -100,8 +98,8 @@ impl Backup {
         self.asked = Some((id, ask, world.now_ms));
     }
 
-    /// Restores the last backup into a new table of a cluster that has come to rest, and compares
-    /// the table with it.
+    /// Restores the latest backup into a new table of the healed cluster and checks that they are
+    /// equal.
     pub fn check(
         mut self,
         world: &mut World,
@@ -125,7 +123,7 @@ impl Backup {
         if !make_table(world) {
             return Err(violation(world, None, "no table can be made".to_owned()));
         }
-        // A client that got no answer sends everything again, perhaps to another node.
+        // Send every item twice, through different nodes, as a retrying client would.
         for turn in 0..2 {
             for (key, set) in &whole {
                 let set = restored(set, RUN);
@@ -158,7 +156,8 @@ impl Backup {
     }
 }
 
-/// Makes the table for the restore. Returns whether all live nodes know it.
+/// Creates the target table of the restore. Returns false if it does not reach all running nodes in
+/// time.
 fn make_table(world: &mut World) -> bool {
     let change = CatalogChange::SetTable {
         name: RESTORED.into(),
@@ -173,7 +172,7 @@ fn make_table(world: &mut World) -> bool {
     })
 }
 
-/// Asks for the restored item that has this key in the old table, and waits.
+/// Sends a request for `key` to the restored table and waits. Returns `None` on timeout.
 fn ask(
     world: &mut World,
     choice: usize,
@@ -194,7 +193,7 @@ mod tests {
     use super::super::plan::Tempo;
     use super::*;
 
-    /// This many take some seconds, and have every kind of fault among them.
+    /// Enough seeds to cover every fault kind within a few seconds.
     const SEEDS: u64 = 24;
 
     #[test]
@@ -203,10 +202,11 @@ mod tests {
         for seed in 0..SEEDS {
             let mut plan = SimulationPlan::of_seed(seed, Tempo::Hectic);
             plan.backs_up = true;
-            // Nodes of 0.1 know no pages, and other tests cover items that expire meanwhile.
+            // Version 0.1 nodes do not support scans, and other tests cover expiry during a backup.
             plan.settings.mixes_releases = false;
             plan.expires = false;
-            // The ledger does not say which of two attempts a backup finds.
+            // With late retries, the history cannot determine which attempt a backup should
+            // contain.
             plan.sends_late = false;
             assert_eq!(play(seed, plan).violation, None, "seed {seed}, {}", plan.faults);
         }

@@ -1,10 +1,11 @@
-//! A reader of changes in a simulated cluster: it keeps a copy of a table while clients write and
-//! everything fails.
+//! A simulated change feed consumer that mirrors a table during writes and faults.
 //!
-//! What must hold: when the faults are over and the copy has caught up, it equals the table; the
-//! reader never has to begin anew while an owner keeps what follows; and when the node that it
-//! follows dies, it goes on at another one from its place, and not from the beginning. The copy may
-//! differ only as `docs/changes.md` documents; see [`Exemption`].
+//! Invariants:
+//! - Once the faults have ended and the consumer has caught up, the mirror equals the table, except
+//!   for the documented cases in [`Exemption`].
+//! - The cursor stays valid as long as a primary retains the changes after it.
+//! - If the node being read crashes, the consumer resumes on another node without replaying old
+//!   changes.
 
 #[cfg(test)]
 pub(super) mod ends;
@@ -29,27 +30,27 @@ use crate::protocol::message::{Refusal, Response};
 use crate::protocol::once::is_key;
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
-/// The tables whose changes are kept. The reader follows one of them.
+/// Tables with a change feed. The consumer reads one of them.
 pub const TABLES: [&str; 2] = ["raw", "cold"];
-/// How long a node may take to answer before the reader asks another one.
+/// Time after which the consumer retries on another node.
 const PATIENCE_MS: u64 = 12_000;
-/// How long the first answer, or the last ones, may take in a healthy cluster.
+/// Time allowed in a healthy cluster for getting the first cursor or for catching up.
 const CAUGHT_UP_WITHIN_MS: u64 = 120_000;
 
-/// A client that follows the changes of a table.
+/// A simulated client that mirrors a table from its change feed.
 pub struct Follower {
     dice: Dice,
     table: &'static str,
     asked: Option<(RequestId, u64)>,
     cursor: Option<Cursor>,
-    /// The last state that it received of each item (`None` if absent), and that state's context.
+    /// The latest state hash (`None` if absent) and causal context received for each item.
     copy: BTreeMap<ItemKey, (Option<StateHash>, Context)>,
-    /// Whether it was told that no owner keeps what follows.
+    /// Whether a node reported that the changes after the cursor are no longer retained.
     is_broken: bool,
 }
 
 impl Follower {
-    /// The reader for this seed, which has begun to follow a table.
+    /// Creates a consumer and runs the simulation until it has its first cursor.
     pub fn new(seed: u64, world: &mut World) -> Result<Self, String> {
         let mut follower = Follower {
             dice: Dice::from_seed(seed ^ 0x6665_6564_6665_6564),
@@ -70,20 +71,20 @@ impl Follower {
         }
     }
 
-    /// Takes the changes that have arrived, and asks again. Returns the number of items, if there
-    /// is an answer.
+    /// Applies the pending response and polls again. Returns the number of changes received, or
+    /// `None` if there was no response or the chosen node is down.
     pub fn step(&mut self, world: &mut World) -> Option<usize> {
         let mut came = None;
         if let Some((id, asked_ms)) = self.asked.take() {
             match world.changes.remove(&id) {
-                // A node that ends sends no answers.
+                // Wait only until a timeout, because a crashed node never responds.
                 None if world.now_ms < asked_ms + PATIENCE_MS => {
                     self.asked = Some((id, asked_ms));
                     return None;
                 }
                 Some(Ok(changes)) => came = Some(self.take(changes)),
                 Some(Err(Refusal::ChangesGone)) => self.is_broken = true,
-                // The reader asks another node again.
+                // Retry on a random node.
                 Some(Err(_)) | None => {}
             }
         }
@@ -116,7 +117,8 @@ impl Follower {
         count
     }
 
-    /// Reads until two consecutive answers bring nothing. Returns whether that happened.
+    /// Polls until two consecutive responses are empty. Returns false on timeout or if the cursor
+    /// expires.
     fn catch_up(&mut self, world: &mut World) -> bool {
         let until_ms = world.now_ms + CAUGHT_UP_WITHIN_MS;
         let mut quiet = 0;
@@ -131,7 +133,7 @@ impl Follower {
         quiet == 2
     }
 
-    /// Compares the copy with a table that has converged.
+    /// Checks that the mirror equals the converged table, then checks failover.
     pub fn check(
         mut self,
         world: &mut World,
@@ -181,13 +183,15 @@ impl Follower {
         self.check_death(world, plan)
     }
 
-    /// The node that the reader follows dies; then nothing must be new at the others.
+    /// Crashes the node that the consumer reads from and checks that the other nodes replay no
+    /// changes.
     fn check_death(&mut self, world: &mut World, plan: &SimulationPlan) -> Result<(), Violation> {
         let upkeep = world.settings.upkeep;
         if plan.settings.upkeep == NO_UPKEEP || world.members().len() < 3 {
             return Ok(());
         }
-        // The owners find out that they are the same, and the reader goes on from there.
+        // Let anti-entropy confirm that the primaries are in sync, which maps positions between
+        // their change logs.
         world.run(3 * upkeep.exchange_interval_ms);
         self.catch_up(world);
         let followed = self.cursor.iter().flat_map(|cursor| &cursor.followed).next();
@@ -232,7 +236,7 @@ fn saw_lost_write(seen: &Context, stored: &SiblingSet) -> bool {
 }
 
 impl World {
-    /// Asks a node what changed, on behalf of a client.
+    /// Sends a change feed request to a node.
     fn follow(&mut self, node: usize, ask: ChangesAsk) -> RequestId {
         self.next_request += 1;
         let request = RequestId(self.next_request);

@@ -1,10 +1,12 @@
-//! Checks the invariants of the protocol against what a run's clients saw and what its stores hold.
-//! The numbers are those of the protocol page.
+//! Checks the protocol's invariants, using the client history and the contents of the stores.
+//! Invariant numbers are those of the protocol specification.
 //!
-//! Some are checked during a run. `disk.rs` checks 5, and that a write is carried out once and is
-//! later than what it saw, where a store changes a row. This file checks 4, 8 and the promises of
-//! strict quorums where a client gets an answer. The others are checked once the faults are over. 7
-//! is 1 in runs that crash. 9 has a test of its own.
+//! - On every row change, the simulated disk checks that dots are unique (5), and that a write is
+//!   executed once and is timestamped after its causal predecessors.
+//! - On every response, this module checks for phantom values (4), false "not found" results (8)
+//!   and the strict quorum guarantee.
+//! - The other invariants are checked after all faults have ended. Invariant 7 is durability (1) in
+//!   runs with crashes, and 9 has its own test.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,17 +25,16 @@ use crate::protocol::siblings::SiblingSet;
 
 use super::faults::FaultKind;
 
-/// How long a healed cluster may take until every node serves and sees all others.
+/// Time allowed for a healed cluster until every node is ready and sees all others as up.
 const SETTLES_WITHIN_MS: u64 = 120_000;
-/// How long it may take until all hints are delivered: longer than the longest
-/// pause after a target failed.
+/// Time allowed for hinted handoff. Exceeds the longest backoff after a failed delivery.
 const HINTS_WITHIN_MS: u64 = 240_000;
-/// How long it may take until the trees agree: some exchange intervals.
+/// Time allowed for the Merkle trees to converge: several anti-entropy intervals.
 const AGREES_WITHIN_MS: u64 = 240_000;
-/// How long after a read its repairs take at most.
+/// Time to wait after a read for its read repair to finish.
 const REPAIRS_WITHIN_MS: u64 = 100;
 
-/// How many actors contexts keep by default.
+/// Default number of actors at which causal contexts are truncated.
 const MAX_ACTORS: usize = DEFAULT_MAX_ACTORS as usize;
 
 /// Returns whether a Raft member may have lost votes or log entries without detecting it.
@@ -51,8 +52,8 @@ fn violation(run: &Run, invariant: u8, item: Option<usize>, what: String) -> Vio
     }
 }
 
-/// Waits until every node serves, no hint is left and the replicas agree. `may_forget`: members of
-/// strict groups may have forgotten what they agreed to.
+/// Runs until every node is ready, all hints are delivered and the replicas have converged. Set
+/// `raft_state_lost` if faults may have erased Raft votes or log entries.
 pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violation> {
     let violation = |world: &World, invariant, what| Violation {
         invariant,
@@ -71,7 +72,7 @@ pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violatio
     }
     let whole = world.make_strict_whole(may_forget);
     whole.map_err(|what| violation(world, 0, what))?;
-    // Nothing may be forgotten from here on, because that would blur the checks.
+    // Disable tombstone GC from here on, because it would remove state that the checks need.
     let upkeep = world.settings.upkeep;
     world.set_upkeep(Upkeep {
         reap_after_ms: 1 << 40,
@@ -88,7 +89,7 @@ pub(super) fn settle(world: &mut World, may_forget: bool) -> Result<(), Violatio
     Ok(())
 }
 
-/// Adds to a violation what replicas that do not agree hold of the first item that differs.
+/// Adds the replica states of the first diverged item to a violation.
 pub(super) fn name_difference(run: &Run, mut violation: Violation) -> Violation {
     let world = &run.world;
     let held = |history: &History| -> Vec<SiblingSet> {
@@ -105,7 +106,7 @@ pub(super) fn name_difference(run: &Run, mut violation: Violation) -> Violation 
     violation
 }
 
-/// Reads an item from all replicas, which repairs those that differ.
+/// Reads an item with `r = n`, which triggers read repair of stale replicas.
 fn read_all(run: &mut Run, item: usize, node: usize) -> Result<SiblingSet, Violation> {
     let history = &run.items[item];
     let n = history.table.n.min(run.world.members().len() as u32);
@@ -121,7 +122,7 @@ fn read_all(run: &mut Run, item: usize, node: usize) -> Result<SiblingSet, Viola
     match run.world.responses.remove(&id) {
         Some(Response::Siblings { set, .. }) => Ok(set),
         Some(Response::Absent { context: None }) => Ok(SiblingSet::new()),
-        // The item has expired: the stored rows are compared all the same.
+        // The item has expired, so use the merged stored rows for the checks.
         Some(Response::Absent { .. }) if run.plan.expires => {
             let history = &run.items[item];
             let mut joined = SiblingSet::new();
@@ -137,13 +138,13 @@ fn read_all(run: &mut Run, item: usize, node: usize) -> Result<SiblingSet, Viola
     }
 }
 
-/// One of the members.
+/// Returns the member at index `choice`, modulo the member count.
 fn some_member(run: &Run, choice: usize) -> usize {
     let members = run.world.members();
     members[choice % members.len()]
 }
 
-/// Reads every item through some node.
+/// Reads every item from all its replicas, rotating through the coordinators.
 pub(super) fn read_everything(run: &mut Run) -> Result<(), Violation> {
     for item in 0..run.items.len() {
         read_all(run, item, some_member(run, item))?;
@@ -151,7 +152,8 @@ pub(super) fn read_everything(run: &mut Run) -> Result<(), Violation> {
     Ok(())
 }
 
-/// 2: every owner holds this, and all other nodes nothing.
+/// Checks convergence (invariant 2): every primary stores exactly `set`, and other nodes store
+/// nothing.
 fn check_replicas(run: &Run, item: usize, set: &SiblingSet) -> Result<(), Violation> {
     let history = &run.items[item];
     let preference = run.world.preference(history.table.name, &history.key);
@@ -169,7 +171,7 @@ fn check_replicas(run: &Run, item: usize, set: &SiblingSet) -> Result<(), Violat
     Ok(())
 }
 
-/// Checks a run that has been played.
+/// Checks all invariants at the end of a run.
 pub fn check(run: &mut Run) -> Result<(), Violation> {
     if let Some(violation) = &run.world.violation {
         return Err(violation.clone());
@@ -182,11 +184,11 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
     }
     let items = run.items.len();
     if !run.plan.faults.has_any(&HINTS_ARE_LOST_BY) {
-        // Hints alone have brought every replica up to date: the nodes that hold most hold
-        // everything.
+        // No hints were lost, so every primary must have the merged state even before read repair.
         run.world.run(2_000);
         if run.plan.settings.upkeep == NO_UPKEEP {
-            // Otherwise anti-entropy may have done the work.
+            // Count this as coverage of hinted handoff only if anti-entropy could not have done the
+            // repair.
             run.world.coverage.record(Check::HintedHandoff);
         }
         for item in 0..items {
@@ -201,7 +203,7 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
         }
     }
     read_everything(run)?;
-    // 6: reads of converged data write nothing.
+    // Invariant 6: reading converged data causes no writes.
     let writes = run.world.row_writes;
     for item in 0..items {
         let set = read_all(run, item, some_member(run, item + 1))?;
@@ -248,7 +250,8 @@ pub fn check(run: &mut Run) -> Result<(), Violation> {
     }
 }
 
-/// The promises of a strict table, if the run has one, as far as they hold under its faults.
+/// Checks the guarantees of the strict table, if the run has one, except those that the injected
+/// faults void.
 fn check_strict(run: &mut Run) -> Result<(), Violation> {
     let counts = &run.nemesis.counts;
     let struck = |kinds: &[FaultKind]| kinds.iter().any(|kind| counts.contains_key(kind));
@@ -267,7 +270,7 @@ fn check_strict(run: &mut Run) -> Result<(), Violation> {
 
 type Checked = Result<(), (u8, String)>;
 
-/// 1, 3 and 4 for a register.
+/// Checks a register for lost writes (invariant 1), resurrected writes (3) and phantom values (4).
 fn check_register(
     world: &mut World,
     history: &History,
@@ -284,8 +287,8 @@ fn check_register(
             None => return Err((4, format!("nobody wrote {}", value.escape_ascii()))),
         };
     }
-    // A client that had a write in its context may have superseded it, whether its own later write
-    // was acknowledged or not.
+    // A write may be superseded by any later write whose context covers it, even an unacknowledged
+    // one.
     let (mut may_be_over, mut must_be_over) = (Seen::default(), Seen::default());
     for write in &history.writes {
         may_be_over.join(&write.seen);
@@ -321,13 +324,13 @@ fn check_register(
     Ok(())
 }
 
-/// Returns the late retry that minted this version, if the version comes from one.
+/// Returns the write's late retry if it created the version with this dot, otherwise `None`.
 fn minting_retry(world: &World, write: &Write, dot: Dot) -> Option<LateRetry> {
     let retry = write.late_retry;
     retry.filter(|retry| world.audit.is_minted_since(dot, retry.sent_ms))
 }
 
-/// Checks invariant 3 for values that had expired when their register was written again.
+/// Checks that values that expired before the item was recreated do not reappear (invariant 3).
 fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checked {
     let Some(recreation) = expiry::last_recreation(&world.audit, history) else {
         return Ok(());
@@ -338,7 +341,7 @@ fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checke
             continue;
         };
         let earlier = history.write_of(value).filter(|write| *write < recreation);
-        // A write that only its late retry executed is in effect a later write.
+        // If only the late retry was executed, the write effectively happened after the recreation.
         if earlier.is_some_and(|it| minting_retry(world, &history.writes[it], dot).is_none()) {
             let value = value.escape_ascii();
             return Err((3, format!("the expired value {value} is back: {set:?}")));
@@ -347,7 +350,8 @@ fn check_ended(world: &mut World, history: &History, set: &SiblingSet) -> Checke
     Ok(())
 }
 
-/// 1 and 4 for lines: every acknowledged line is there, and no other.
+/// Checks that a set of lines has every acknowledged line (invariant 1) and no line that was never
+/// added (4).
 fn check_lines(history: &History, set: &SiblingSet) -> Checked {
     let lines: BTreeSet<String> = set
         .siblings()
@@ -369,8 +373,8 @@ fn check_lines(history: &History, set: &SiblingSet) -> Checked {
     }
 }
 
-/// 1 and 4 for a counter: it shows the sum of all acknowledged operations, and of any of those
-/// whose outcome is unknown.
+/// Checks that a counter is within the bounds set by its acknowledged and indeterminate increments
+/// (invariants 1 and 4).
 fn check_counter(run: &mut Run, item: usize) -> Checked {
     let node = some_member(run, 0);
     let history = &run.items[item];
@@ -397,7 +401,8 @@ fn check_counter(run: &mut Run, item: usize) -> Checked {
     }
 }
 
-/// Whether a write's key may have been forgotten, because there are later ones.
+/// Returns true if `dot` stands for an idempotency key that newer keys may have evicted from the
+/// context.
 fn is_forgotten(dot: Dot, set: &SiblingSet) -> bool {
     is_key(dot.actor) && has_evicted_keys(set)
 }
@@ -408,10 +413,9 @@ fn has_evicted_keys(set: &SiblingSet) -> bool {
     keys.count() >= MAX_KEYS
 }
 
-/// A client got a register's siblings. 4: a client wrote each of them. The promise of strict
-/// quorums: with R + W > N, the shown versions have seen everything that was acknowledged before
-/// the read began. (This does not hold where disks return to an earlier state, nor while members
-/// change.)
+/// Checks the siblings that a register read returned. Each must have been written by a client
+/// (invariant 4). With strict quorums and R + W > N, they must cover every write acknowledged
+/// before the read, unless disks are rolled back or membership changes.
 pub(super) fn on_shown(
     world: &mut World,
     plan: &SimulationPlan,
@@ -457,8 +461,8 @@ pub(super) fn on_shown(
     }
 }
 
-/// A client heard that an item was never written. 8: that is impossible once all owners have
-/// acknowledged a write.
+/// Checks a read that reported an item as never written. That violates invariant 8 if all primaries
+/// had acknowledged a write before the read.
 pub(super) fn on_absent(
     world: &mut World,
     plan: &SimulationPlan,
@@ -482,8 +486,8 @@ pub(super) fn on_absent(
     }
 }
 
-/// Whether truncation may have let a superseded version come back: in a table that keeps few
-/// actors, or in an item with as many writers as contexts keep.
+/// Returns true if the causal context may have been truncated, which can resurrect superseded
+/// versions. That happens with a low actor limit or when the item reaches the default limit.
 fn forgets(kind: Kind, set: &SiblingSet) -> bool {
     kind == (Kind::Register { forgets: true }) || {
         let actors = set.context().iter().filter(|(actor, _)| !is_key(*actor));

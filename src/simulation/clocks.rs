@@ -1,21 +1,20 @@
-//! The clocks of simulated nodes: each has its own offset and drift, and a fault may set its wall
-//! clock.
+//! Simulated node clocks, each with its own offset and drift.
 //!
-//! Promises: monotonic time never goes back, whatever happens to the wall clock, and goes on while
-//! a node is paused.
+//! Guarantees: the monotonic clock is unaffected by wall clock steps and keeps advancing while a
+//! node is paused.
 
 use crate::protocol::time::Now;
 
-/// The wall clock at the beginning of a run, in microseconds since the Unix epoch: far enough from
-/// zero for clocks that are an hour late.
+/// Wall clock time at the start of a run, in microseconds since the Unix epoch. Large enough that a
+/// clock can be an hour behind.
 pub(super) const BEGINNING_US: u64 = 1_000_000_000_000_000;
 
-/// The clock of one node.
+/// Offset and drift of one node's clock.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct NodeClock {
-    /// How far the wall clock is ahead, in microseconds.
+    /// Offset of the wall clock from true time, in microseconds.
     pub offset_us: i64,
-    /// How much too fast both clocks are, in millionths; fixed for a run.
+    /// Rate at which both clocks run fast, in parts per million. Constant during a run.
     pub drift_ppm: u32,
 }
 

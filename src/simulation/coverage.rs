@@ -21,7 +21,7 @@ pub enum Check {
     Sets,
     /// A counter is within the bounds of its acknowledged and indeterminate operations.
     Counters,
-    /// No dot names two writes.
+    /// No dot is assigned to two different writes.
     UniqueDots,
     /// Reads of converged replicas write nothing.
     ReadOnlyReads,
@@ -31,11 +31,11 @@ pub enum Check {
     QuorumReads,
     /// A read does not report "never written" for an item that all primaries acknowledged.
     AbsentReads,
-    /// A page of a list has every item in its range exactly once.
+    /// A scan page contains every item in its range exactly once.
     Lists,
     /// No value expires before its TTL.
     TtlNotEarly,
-    /// An expired value does not reappear beside a later write.
+    /// An expired value does not reappear as a sibling of a later write.
     TtlNoResurrection,
     /// Expired values are eventually removed from every store.
     TtlRemoval,

@@ -1,49 +1,48 @@
-//! Measures the failure detectors of a run: how long a crash goes unnoticed, and which live nodes
-//! are taken for dead.
+//! Measures the failure detector: detection latency and false positives.
 //!
-//! Promises: every change of every node's opinion of every other is seen at its next tick. A
-//! verdict is *right* when the other node is down, *excused* when a fault other than a pause of at
-//! most [`FORGIVEN_PAUSE_MS`] affects the two or did so within [`AFTERMATH_MS`], and *false*
-//! otherwise.
+//! Each node's view of its peers is sampled at every tick. Marking a peer as down is *correct* if
+//! the peer is down. It is *excused* if a fault affects either node or did so within
+//! [`FAULT_GRACE_MS`], not counting pauses of up to [`TOLERATED_PAUSE_MS`]. Otherwise it is a
+//! *false positive*.
 
 use std::collections::BTreeMap;
 
 use super::World;
 
-/// A pause of this length must not make a node count as dead.
+/// The longest process pause that must not trigger the failure detector.
 pub const FORGIVEN_PAUSE_MS: u64 = 2_000;
-/// How long after a fault a wrong verdict is attributed to it: a detector judges a silence of some
-/// seconds.
+/// How long after a fault a wrong suspicion is still attributed to it, since the detector reacts
+/// only after several seconds of silence.
 pub const AFTERMATH_MS: u64 = 8_000;
 
-/// The results of a run's detectors.
+/// Failure detector statistics of one or more runs.
 #[derive(Clone, Debug, Default)]
 pub struct Detection {
-    /// For each observer of a killed process, how long it took to notice.
+    /// Detection latency of killed processes, with one sample per observing node.
     pub killed_ms: Vec<u64>,
-    /// The same for machines that fell silent.
+    /// Detection latency of hosts that stopped responding without resetting their connections.
     pub silent_ms: Vec<u64>,
-    /// Verdicts about nodes that a fault had cut off or slowed down.
+    /// Number of times that a live node was marked down because a fault isolated or slowed it.
     pub excused: u64,
-    /// Verdicts about nodes without a fault.
+    /// Number of times that a healthy node was marked down.
     pub false_positives: u64,
-    /// How many pauses were short enough that they must not matter.
+    /// Number of injected pauses that the detector should tolerate.
     pub short_pauses: u64,
     opinions: BTreeMap<(usize, usize), bool>,
-    /// When a fault last affected two nodes.
+    /// Time of the latest fault that affected each pair of nodes.
     troubled_ms: BTreeMap<(usize, usize), u64>,
 }
 
-/// How a node's last life ended.
+/// When and how a node last crashed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) struct End {
     pub at_ms: u64,
-    /// Whether the machine fell silent, instead of refusing connections.
+    /// Whether the host drops packets instead of refusing connections.
     pub silent: bool,
 }
 
 impl Detection {
-    /// Adds the results of another run.
+    /// Adds the statistics of another run.
     pub fn join(&mut self, other: &Detection) {
         self.killed_ms.extend(&other.killed_ms);
         self.silent_ms.extend(&other.silent_ms);
@@ -52,7 +51,7 @@ impl Detection {
         self.short_pauses += other.short_pauses;
     }
 
-    /// The value that this percentage of all does not exceed; none if there are no values.
+    /// Returns the given percentile of the samples, or `None` if there are none.
     pub fn percentile_ms(times_ms: &[u64], percent: usize) -> Option<u64> {
         let mut sorted = times_ms.to_vec();
         sorted.sort_unstable();
@@ -62,27 +61,27 @@ impl Detection {
 }
 
 impl World {
-    /// A fault affects the two nodes.
+    /// Records that a fault affects the link between two nodes.
     pub(super) fn trouble(&mut self, a: usize, b: usize) {
         let link = (a.min(b), a.max(b));
         self.detection.troubled_ms.insert(link, self.now_ms);
     }
 
-    /// A fault affects a node and all others.
+    /// Records that a fault affects all links of a node.
     pub(super) fn trouble_node(&mut self, node: usize) {
         for other in 0..self.nodes.len() {
             self.trouble(node, other);
         }
     }
 
-    /// A fault affects all nodes.
+    /// Records that a fault affects all links.
     pub(super) fn trouble_all(&mut self) {
         for node in 0..self.nodes.len() {
             self.trouble_node(node);
         }
     }
 
-    /// Notes which nodes this one believes to be alive.
+    /// Samples which peers `observer` considers up, and classifies each new suspicion.
     pub(super) fn observe(&mut self, observer: usize) {
         let Some(machine) = &self.nodes[observer].machine else {
             return;
@@ -118,7 +117,8 @@ impl World {
         let (from, to) = (self.name(observer), self.name(peer));
         match self.nodes[peer].end {
             Some(end) if !self.is_up(peer) => {
-                // Observers under a fault say nothing about how fast detectors are.
+                // Measure detection latency only for observers that are not themselves affected by
+                // a fault.
                 if !excused && self.nodes[observer].started_ms < end.at_ms {
                     let times_ms = if end.silent {
                         &mut self.detection.silent_ms
@@ -140,7 +140,7 @@ impl World {
         }
     }
 
-    /// A node that starts has no opinions.
+    /// Clears the sampled liveness view of a node that restarts.
     pub(super) fn forget_opinions(&mut self, observer: usize) {
         self.detection.opinions.retain(|(other, _), _| *other != observer);
     }

@@ -1,14 +1,14 @@
-//! The disks of simulated nodes: when a store carries out requests, what a crash undoes, and how a
-//! disk fails.
+//! Simulated disks: I/O scheduling, crash behaviour and disk faults.
 //!
-//! Like the real store, a store has some files, each with a writer of its own. Promises: the
-//! changes of one file are made in the order of the requests, those of different files in any
-//! order; reads happen in between, at times of their own, as by a real store's readers; the answers
-//! of one node come in the order in which its store did the work. A crash undoes every change that
-//! was not made yet. Where the durability allows it or the disk lies, it also undoes changes that
-//! were made but not synced, file by file. After a torn write some files may be further than
-//! others: of the changes that waited for a file, any number from the front is durable, and none
-//! was answered.
+//! Like the real store, a simulated store has several files, each with its own writer.
+//!
+//! Guarantees:
+//! - Writes to one file commit in request order. Writes to different files, and all reads,
+//!   interleave arbitrarily.
+//! - A node receives replies in the order in which its store executed the requests.
+//! - A crash loses all queued writes. With relaxed durability or a disk that ignores fsync, it can
+//!   also lose unsynced commits, independently per file.
+//! - A torn write commits an arbitrary prefix of each file's queue and acknowledges none of it.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex};
@@ -29,47 +29,48 @@ use crate::protocol::strict::storage::StrictRequest;
 use crate::store::Store;
 use crate::store::memory::{FILES, MemoryStore, STRICT_FILE, Snapshot, file_of};
 
-/// If no client waits for a sync, about one in this many changes of a file causes one.
+/// Without fsync, a file is written back after about one in this many commits.
 const SYNCED_ONE_IN: u64 = 16;
 
-/// How many older states of a disk are kept for a later restore.
+/// Maximum number of old disk images kept for rollback faults.
 const MAX_COPIES: usize = 4;
 
-/// What a loss of power undoes.
+/// Durability mode, which determines the data lost in a power failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Durability {
-    /// Nothing that was answered: this is the default of the real store.
+    /// Every acknowledged write is fsynced and survives. This is the real store's default.
     #[default]
     Synced,
-    /// Everything since the system last wrote out its cache. The store notices the unclean end and
-    /// takes a new incarnation.
+    /// Writes since the last OS writeback are lost. The store detects the unclean shutdown and
+    /// starts a new incarnation.
     Os,
 }
 
-/// One node's disk.
+/// A node's simulated disk, with its write queue and active faults.
 pub(super) struct Disk {
     pub store: Arc<MemoryStore>,
-    /// The uploaded modules that this disk keeps.
+    /// Digests of the modules stored on this disk.
     pub shelf: BTreeSet<Digest>,
-    /// Changes that wait for the store, oldest first.
+    /// Writes waiting to be committed, oldest first.
     pub queue: VecDeque<(JobId, StoreRequest)>,
-    /// When the last answer on its way arrives.
+    /// Arrival time of the latest scheduled reply, used to keep replies in order.
     answered_ms: u64,
-    /// Whether writes fail because there is no room.
+    /// Whether writes fail because the disk is full.
     pub full: bool,
-    /// Whether it was too full for one of the node's own records since it took the last lease.
+    /// Whether a metadata write has failed on a full disk since the last successful lease write.
     pub was_full: bool,
-    /// The percentage of reads that fail.
+    /// Percentage of reads that fail with an I/O error.
     pub failing_reads: u64,
-    /// How many times slower than normal the disk is.
+    /// Factor by which I/O latency is multiplied.
     pub slowness: u64,
-    /// What would be left after a loss of power, under [`Durability::Os`] or when the disk lies.
+    /// The state that would survive a power failure. Tracked under [`Durability::Os`] or while
+    /// fsync is ignored.
     synced: Option<Snapshot>,
-    /// Whether the disk claims to sync, and does not.
+    /// Whether the disk acknowledges fsync without persisting the data.
     lies: bool,
-    /// The row that each file was last asked to write.
+    /// The row most recently written to each file, which a torn write corrupts.
     written: BTreeMap<u32, (Partition, ItemKey)>,
-    /// The backups of the disk, oldest first.
+    /// Old disk images, oldest first.
     copies: VecDeque<Snapshot>,
 }
 
@@ -91,7 +92,7 @@ impl Disk {
         }
     }
 
-    /// Keeps a copy of what is stored, for a later restore.
+    /// Saves an image of the disk for a later rollback.
     pub fn back_up(&mut self) {
         if self.copies.len() == MAX_COPIES {
             self.copies.pop_front();
@@ -99,43 +100,45 @@ impl Disk {
         self.copies.push_back(self.store.snapshot());
     }
 
-    /// Whether there is a backup.
+    /// Returns true if a disk image has been saved.
     pub fn can_restore(&self) -> bool {
         !self.copies.is_empty()
     }
 
-    /// Restores one of the backups, including incarnation and membership; there must be one.
+    /// Rolls the disk back to a saved image, including its incarnation and membership state. Panics
+    /// if there is none.
     pub fn restore(&mut self, choice: usize) {
         let copy = self.copies[choice % self.copies.len()].clone();
         self.store.restore(copy);
     }
 
-    /// Undoes everything that was not synced; the store notices that.
+    /// Discards unsynced writes and starts a new store incarnation, as after a detected unclean
+    /// shutdown.
     pub fn lose_unsynced(&mut self, incarnation: u64) {
         if let Some(synced) = &self.synced {
             let mut left = synced.clone();
-            // Strict tables sync every commit.
+            // Strict tables fsync every commit, so their file loses nothing.
             left.take_file(STRICT_FILE, &self.store.snapshot());
             self.store.restore(left);
         }
         self.store.renew_incarnation(incarnation).expect("memory does not fail");
     }
 
-    /// Replaces the files of strict tables by those of another store.
+    /// Replaces this disk's strict table data with the data of `other`.
     pub fn take_strict(&mut self, other: &MemoryStore) {
         let mut left = self.store.snapshot();
         left.take_file(STRICT_FILE, &other.snapshot());
         self.store.restore(left);
     }
 
-    /// The disk syncs nothing any more, whatever it claims.
+    /// Makes the disk acknowledge fsync without persisting anything.
     pub fn lie(&mut self) {
         self.lies = true;
         self.synced = Some(self.store.snapshot());
     }
 
-    /// The power fails while the disk lies: what it kept in its own memory is lost, file by file,
-    /// and with `torn` the last row of one file is half written. The store cannot notice that.
+    /// Simulates a power failure on a disk that ignores fsync. Unsynced writes are lost without the
+    /// store noticing. If `torn` names a file, its most recently written row is corrupted.
     pub fn come_to_light(&mut self, torn: Option<u32>) {
         self.lies = false;
         if let Some(synced) = self.synced.take() {
@@ -147,7 +150,7 @@ impl Disk {
         }
     }
 
-    /// The file that a change concerns.
+    /// Returns the database file that a write goes to.
     fn file_of(request: &StoreRequest) -> u32 {
         match request {
             StoreRequest::Update { partition, .. }
@@ -164,8 +167,8 @@ impl Disk {
         }
     }
 
-    /// The oldest change that waits for one of the files with waiting changes; `choice` selects the
-    /// file.
+    /// Removes the oldest queued write of the file that `choice` selects. Returns `None` if the
+    /// queue is empty.
     fn next(&mut self, choice: u64) -> Option<(JobId, StoreRequest)> {
         let mut files: Vec<u32> = Vec::new();
         for (_, request) in &self.queue {
@@ -181,7 +184,7 @@ impl Disk {
 }
 
 impl World {
-    /// A node sends its store a request.
+    /// Schedules a store request to execute after a random I/O delay.
     pub(super) fn ask_store(&mut self, node: usize, job: JobId, request: StoreRequest) {
         if let Some(ledger) = &mut self.scene.ledger {
             ledger.stores(&request);
@@ -218,11 +221,12 @@ impl World {
         self.plan(in_ms, event);
     }
 
-    /// The store carries out the oldest waiting change.
+    /// Commits the oldest queued write of a random file.
     pub(super) fn commit(&mut self, node: usize) {
         let choice = self.dice.next_u64();
         if let Some((job, request)) = self.nodes[node].disk.next(choice) {
-            // These requests take their turn among the changes, but change nothing.
+            // These requests go through the write queue but modify nothing, so they succeed on a
+            // full disk.
             let looks =
                 matches!(request, StoreRequest::Derive { .. } | StoreRequest::CountHintsOf { .. });
             let record = match &request {
@@ -242,8 +246,8 @@ impl World {
         }
     }
 
-    /// A store has written one of its node's own records, or had no room for it. Beside strict
-    /// tables it syncs them under any durability.
+    /// Updates the disk's state after an attempted metadata write. If strict tables exist, metadata
+    /// is fsynced in every durability mode.
     pub(super) fn on_recorded(&mut self, node: usize, name: &str) {
         let disk = &mut self.nodes[node].disk;
         disk.was_full = disk.full || disk.was_full && name != LEASE_RECORD;
@@ -253,7 +257,7 @@ impl World {
         }
     }
 
-    /// If no client waits for syncs, the system writes a file out from time to time.
+    /// Occasionally flushes a random file, as the OS would, if commits are not fsynced.
     fn sync_sometimes(&mut self, node: usize) {
         let waits_for_none = self.settings.durability == Durability::Os;
         if !waits_for_none && !self.nodes[node].disk.lies {
@@ -269,8 +273,8 @@ impl World {
         }
     }
 
-    /// The power fails while the files of a node are being written: some of the changes that wait
-    /// for each file are durable, from the front, and none is answered.
+    /// Simulates a power failure during I/O: a random prefix of each file's queued writes is
+    /// committed, and none is acknowledged.
     pub(super) fn tear(&mut self, node: usize) {
         self.nodes[node].disk.slowness = 1;
         if self.nodes[node].disk.full {
@@ -280,7 +284,8 @@ impl World {
         let mut left: BTreeMap<u32, u64> = BTreeMap::new();
         for (_, request) in waiting {
             let file = Disk::file_of(&request);
-            // Usually few changes wait: half of the time, a file keeps all of them.
+            // Queues are usually short, so about half of the time a file commits all its queued
+            // writes.
             let durable = left.entry(file).or_insert_with(|| self.below(4) * self.below(4));
             if *durable == 0 {
                 if let StoreRequest::Update { partition, key, .. } = &request
@@ -291,12 +296,12 @@ impl World {
                 continue;
             }
             *durable -= 1;
-            // The process is gone, so the result reaches no part of it.
+            // Discard the reply, because the process has crashed.
             drop(self.change(node, request));
         }
     }
 
-    /// The store reads.
+    /// Executes a store read, or fails it with the disk's read error probability.
     pub(super) fn read(&mut self, node: usize, job: JobId, request: StoreRequest) {
         let failing = self.nodes[node].disk.failing_reads;
         let reply = if failing > 0 && self.below(100) < failing {
@@ -307,7 +312,8 @@ impl World {
         self.answer_from_store(node, job, reply);
     }
 
-    /// The answer takes time, too, so a crash may come in between.
+    /// Delivers a store reply after a delay, so that a crash can fall between commit and
+    /// acknowledgement.
     fn answer_from_store(
         &mut self,
         node: usize,
@@ -321,7 +327,7 @@ impl World {
         self.plan(at_ms - self.now_ms, Event::Stored { node, life, job, reply: Box::new(reply) });
     }
 
-    /// The store makes a change. Every dot that comes with it is noted.
+    /// Applies a write to the store and checks the dots that it stores.
     fn change(&mut self, node: usize, request: StoreRequest) -> Result<StoreReply, StoreError> {
         if let StoreRequest::KeepChanges(retention) = &request
             && retention.begins
@@ -346,7 +352,8 @@ impl World {
                 brought.extend(values(set))
             }
         }
-        // An owner that missed the order to reap gives the rest of an item back in an exchange.
+        // A primary that missed a tombstone GC sends the leftover context back by anti-entropy. Do
+        // not count that as a row write.
         let is_rest = matches!(mutation, Mutation::Mend { set, .. } if set.is_absent());
         let reply = ask_now(&*self.nodes[node].disk.store, request);
         if let Ok(StoreReply::Updated(outcome, leaf)) = &reply {
@@ -362,7 +369,7 @@ impl World {
                     if let Some(ledger) = &mut self.scene.ledger {
                         ledger.stored(node, self.now_ms, &key, &written.delta);
                     }
-                    // The version of a write that is repeated may be gone.
+                    // For a deduplicated retry, the original version may already be superseded.
                     let own = written.delta.siblings().find(|(dot, _)| *dot == written.dot);
                     if own.is_some_and(|(_, it)| Some(it.written_at_us) <= seen_us) {
                         self.violated(3, Some(&key), || {
@@ -374,7 +381,7 @@ impl World {
                 Outcome::Synced { changed: true } | Outcome::Replaced => {
                     self.row_writes += u64::from(!is_rest);
                 }
-                // The store kept nothing of the change.
+                // Nothing was stored, so there are no dots to check.
                 Outcome::Synced { changed: false }
                 | Outcome::WantsFold(_)
                 | Outcome::KeyReused
@@ -394,8 +401,8 @@ impl World {
         reply
     }
 
-    /// A client's write must have one dot. If it were carried out twice, it would come back after
-    /// the first of the two was superseded.
+    /// Checks that each client write has exactly one dot. A write executed twice would reappear
+    /// after its first copy is superseded.
     fn check_written_once(&mut self, key: &ItemKey, brought: &[(Dot, Option<Bytes>)]) {
         let is_register = self.registers.contains(&key.table());
         for (dot, value) in brought.iter().filter(|_| is_register) {
@@ -413,7 +420,8 @@ impl World {
 
 fn values(set: &SiblingSet) -> impl Iterator<Item = (Dot, Option<Bytes>)> + '_ {
     set.siblings()
-        // Two nodes may have taken one write: its key identifies it then.
+        // Two coordinators may have accepted the same write, so identify it by its idempotency key
+        // if it has one.
         .map(|(dot, version)| (version.key().unwrap_or(dot), version.value.clone()))
 }
 
@@ -424,7 +432,7 @@ pub(super) fn ask_now(store: &dyn Store, request: StoreRequest) -> Result<StoreR
     slot.lock().expect("no panic").take().expect("memory answers at once")
 }
 
-/// A store's state of an item; an error when its row cannot be read.
+/// Reads an item's sibling set directly from a store. Fails if the row is corrupt.
 pub(super) fn set_of(
     store: &MemoryStore,
     partition: Partition,

@@ -1,8 +1,11 @@
-//! Items that expire in a simulated cluster: when clients have them end, and what must hold then.
+//! TTL workload and checks.
 //!
-//! The world's own time is the true one, which no node knows. What must hold: a write that has not
-//! ended is neither gone nor hidden; values that had ended when an item was written anew do not
-//! come back; and in the end only the context of an expired item is stored.
+//! Simulation time is the true time, which no node knows exactly.
+//!
+//! Invariants:
+//! - An unexpired write is neither removed nor hidden.
+//! - Values that expired before an item was recreated do not reappear.
+//! - Eventually, only the causal context of an expired item remains in storage.
 
 use super::audit::StoreAudit;
 use super::clocks::BEGINNING_US;
@@ -15,17 +18,16 @@ use crate::protocol::expiry::NEVER_US;
 use crate::protocol::replica::Mutation;
 use crate::protocol::siblings::SiblingSet;
 
-/// How far the members' shared clock may be from the true time: a second, as the documentation
-/// says.
+/// Documented maximum difference between the cluster clock and true time.
 const CLOSE_MS: u64 = 1_000;
-/// Values with a late end last longer than any run, and end sooner than the fastest clock may be
-/// ahead.
+/// A TTL longer than any run but shorter than the maximum injected clock offset, so that only a
+/// wrong clock expires it.
 const LASTS_MS: u64 = 1_800_000;
-/// How long the removal of expired items may take: nodes check all rows every ten exchange
-/// intervals, which are twenty seconds long in a calm cluster.
+/// Time allowed for removing expired items. Nodes scan all rows every ten anti-entropy intervals,
+/// which are up to 20 seconds each.
 const REMOVED_WITHIN_MS: u64 = 900_000;
 
-/// When a write ends that a client sends at this time, by random choice: soon, late or never.
+/// Picks the expiry time of a write sent at `now_ms`: a short TTL, a long TTL or `None`.
 pub(super) fn end_ms(now_ms: u64, dice: u64) -> Option<u64> {
     match dice % 4 {
         0 | 1 => Some(now_ms + 200 + dice / 4 % 1_500),
@@ -34,29 +36,30 @@ pub(super) fn end_ms(now_ms: u64, dice: u64) -> Option<u64> {
     }
 }
 
-/// The same in the form that nodes get.
+/// Converts an expiry in simulation time to the wall clock microseconds used in requests.
 pub(super) fn end_us(ends_ms: Option<u64>) -> u64 {
     ends_ms.map_or(NEVER_US, |ends_ms| BEGINNING_US + ends_ms * 1_000)
 }
 
 impl World {
-    /// The true time, in microseconds since the Unix epoch.
+    /// Returns the true time, in microseconds since the Unix epoch.
     pub(super) fn true_us(&self) -> u64 {
         BEGINNING_US + self.now_ms * 1_000
     }
 
-    /// Returns whether a node's shared clock is behind. That happens when it has sampled no other
-    /// clock since it started, or just one, and uses the slower of the two.
+    /// Returns true if a node's estimate of cluster time is behind. That can happen while it has
+    /// sampled at most one peer's clock since it started, because it then uses the slower clock.
     fn has_slow_time(&self, node: usize) -> bool {
-        // Without a shared clock, a node would report its own wall clock.
+        // Zero the local wall clock, so that a node with no estimate of cluster time counts as
+        // behind.
         let mut now = self.now(node);
         now.wall_us = 0;
         let machine = self.machine(node);
         machine.is_some_and(|it| it.shared_us(now) + CLOSE_MS * 1_000 < self.true_us())
     }
 
-    /// Records a client write that a coordinator with a slow shared clock sends to its store. That
-    /// coordinator sees expired values as live, and keeps them as siblings of the write.
+    /// Records a client write whose coordinator's cluster clock is behind. That coordinator treats
+    /// expired values as live and keeps them as siblings of the write.
     pub(super) fn record_slow_clock(&mut self, node: usize, request: &StoreRequest) {
         if let StoreRequest::Update { mutation, .. } = request
             && let Mutation::Write { draft, .. } = mutation
@@ -69,18 +72,18 @@ impl World {
 }
 
 impl Write {
-    /// Whether the write certainly exists at this time, by any clock that is nearly right.
+    /// Returns true if the write is unexpired on every clock within the tolerated error.
     pub(super) fn lasts(&self, now_ms: u64) -> bool {
         self.ends_ms.is_none_or(|ends_ms| ends_ms > now_ms + CLOSE_MS)
     }
 
-    /// Whether the write has certainly ended.
+    /// Returns true if the write has expired on every clock within the tolerated error.
     fn is_over(&self, now_ms: u64) -> bool {
         self.ends_ms.is_some_and(|ends_ms| ends_ms + CLOSE_MS < now_ms)
     }
 }
 
-/// The writes that a context covers.
+/// Returns the writes in the history that a causal context covers.
 pub(super) fn covered(world: &World, history: &History, context: &Context) -> Seen {
     let mut seen = Seen::default();
     for (number, write) in history.writes.iter().enumerate() {
@@ -92,7 +95,8 @@ pub(super) fn covered(world: &World, history: &History, context: &Context) -> Se
     seen
 }
 
-/// A client heard that the item has ended, together with everything that this context covers.
+/// Checks a read that reported an item as expired: every write in `covered` must have expired or
+/// been superseded.
 pub(super) fn on_ended(world: &mut World, history: &History, seen: &Seen, asked_ms: u64) {
     let mut may_be_over = Seen::default();
     for write in &history.writes {
@@ -101,7 +105,7 @@ pub(super) fn on_ended(world: &mut World, history: &History, seen: &Seen, asked_
     if history.writes.iter().any(|write| write.ends_ms.is_some()) {
         world.coverage.record(Check::TtlNotEarly);
     }
-    // A client may have written the item anew since, without replacing anything.
+    // Consider only the covered writes, because a concurrent write may have recreated the item.
     let now_ms = world.now_ms;
     let writes = history.writes.iter().enumerate();
     let mut lost = writes.filter(|(number, write)| {
@@ -119,8 +123,9 @@ pub(super) fn on_ended(world: &mut World, history: &History, seen: &Seen, asked_
     }
 }
 
-/// Returns the last durable write that was sent after all earlier writes of the item had expired,
-/// and that no coordinator with a slow clock executed. No earlier write may be shown beside it.
+/// Returns the last durable write that recreated the item after all earlier writes had expired, if
+/// any. Ignores writes whose coordinator had a slow clock. No earlier write may appear as its
+/// sibling.
 pub(super) fn last_recreation(audit: &StoreAudit, history: &History) -> Option<usize> {
     (1..history.writes.len()).rev().find(|&number| {
         let write = &history.writes[number];
@@ -133,8 +138,8 @@ pub(super) fn last_recreation(audit: &StoreAudit, history: &History) -> Option<u
     })
 }
 
-/// Waits until no node stores a version of an item that has ended. If one of two owners has a slow
-/// clock, it keeps the version that much longer.
+/// Runs until no node stores a version of an expired item. Skips tables with fewer than three
+/// replicas, where one slow clock delays the removal.
 pub(super) fn wait_removed(world: &mut World, items: &[History]) -> Result<(), Violation> {
     let left = |world: &World| {
         let now_us = end_us(Some(world.now_ms.saturating_sub(CLOSE_MS)));
@@ -149,7 +154,7 @@ pub(super) fn wait_removed(world: &mut World, items: &[History]) -> Result<(), V
             members.any(|node| is_left(world.stored(node, table, key)))
         })
     };
-    // By then, all values with an early end have ended.
+    // Wait for all short TTLs to expire.
     world.run(3_000 + CLOSE_MS);
     world.coverage.record(Check::TtlRemoval);
     if world.run_until(REMOVED_WITHIN_MS, |world| left(world).is_none()) {
@@ -187,12 +192,10 @@ mod tests {
     use crate::protocol::message::{Ask, ItemRequest, Response};
 
     const MINUTE_MS: u64 = 60_000;
-    /// How long a session lasts.
     const SESSION_MS: u64 = 30 * MINUTE_MS;
-    /// The time between two sessions.
     const EVERY_MS: u64 = MINUTE_MS / 4;
 
-    /// Only the sessions of the last hours are stored, however the day went.
+    /// After a simulated day of expiring sessions, only the last few hours' rows may remain.
     #[test]
     #[ignore = "full tier"]
     fn a_day_of_sessions_leaves_no_growing_remainder() {
@@ -236,8 +239,8 @@ mod tests {
             }
             stored.push(world.nodes[0].disk.store.rows().len());
         }
-        // Half an hour of sessions, the time until they are found and removed, and the time of
-        // three votes on their tombstones: less than three hours' worth.
+        // A row lives for its 30-minute TTL, the delay until the expiry scan, and three tombstone
+        // GC votes: less than three hours in total.
         let an_hour = (60 * MINUTE_MS / EVERY_MS) as usize;
         let most = stored.iter().copied().max().unwrap_or_default();
         assert!(most < 3 * an_hour, "{stored:?}");

@@ -1,7 +1,7 @@
-//! Plays seeds, and reduces those that fail to small runs.
+//! Runs seeds and shrinks failing runs.
 //!
-//! Promises: a panic of the code under test is a failure like any other; the same seed and plan
-//! give the same outcome; a reduced run still fails, and breaks the same invariant.
+//! Guarantees: a panic in the code under test is reported as a violation. The same seed and plan
+//! give the same result. A shrunk plan violates the same invariant as the original.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,18 +14,18 @@ use super::faults::FaultKind;
 use super::plan::{SimulationPlan, Tempo};
 use super::workload::Run;
 
-/// How often a failing run is played again at most to reduce it.
+/// Maximum number of reruns while shrinking a failure.
 const MAX_ATTEMPTS: u32 = 60;
 
-/// How many seeds may fail before an exploration ends: they usually have one cause.
+/// Number of failing seeds after which a search stops, since they usually share one cause.
 pub const MAX_FAILURES: usize = 5;
 
 thread_local! {
-    /// The text of this thread's last panic, and its place.
+    /// Message and source location of this thread's latest panic.
     static LAST_PANIC: std::cell::RefCell<Option<String>> = const { std::cell::RefCell::new(None) };
 }
 
-/// Stops this process from printing panics: [`play`] reports them.
+/// Installs a panic hook that records panics for [`run_seed`] to report instead of printing them.
 pub fn quiet_panics() {
     std::panic::set_hook(Box::new(|info| {
         let text = info.to_string();
@@ -33,18 +33,18 @@ pub fn quiet_panics() {
     }));
 }
 
-/// The result of a run.
+/// Outcome and statistics of a simulation run.
 #[derive(Clone, Debug, Default)]
 pub struct Played {
     pub violation: Option<Violation>,
-    /// The last events around the violation, if the plan wanted them.
+    /// The events leading up to the violation, if the plan enables tracing.
     pub story: Vec<String>,
     pub simulated_ms: u64,
     pub events: u64,
     pub operations: u64,
     pub acknowledged: u64,
     pub unavailable: u64,
-    /// How many requests for the strict table were answered with an item or a verdict.
+    /// Number of strict table requests that got a definite result.
     pub strict_answers: u64,
     pub faults: BTreeMap<FaultKind, u64>,
     pub detection: Detection,
@@ -54,7 +54,7 @@ pub struct Played {
 }
 
 impl Played {
-    /// Adds the figures of another run.
+    /// Adds the statistics of another run.
     pub fn join(&mut self, other: &Played) {
         self.simulated_ms += other.simulated_ms;
         self.events += other.events;
@@ -70,9 +70,9 @@ impl Played {
     }
 }
 
-/// Plays one seed and checks it.
+/// Runs the simulation for one seed and checks all invariants.
 pub fn play(seed: u64, plan: SimulationPlan) -> Played {
-    // After a panic, the run is only used to report it.
+    // Unwind safety: after a panic, `run` is only read to build the report.
     let mut run = None;
     let outcome = catch_unwind(AssertUnwindSafe(|| match Run::new(seed, plan) {
         Ok(formed) => {
@@ -126,8 +126,8 @@ fn panic_text(panic: &(dyn std::any::Any + Send)) -> String {
         .unwrap_or_else(|| "without a word".to_owned())
 }
 
-/// Finds a shorter run with fewer kinds of faults that breaks the same invariant. Returns the given
-/// plan when there is none.
+/// Searches for a shorter plan with fewer fault kinds that violates the same invariant. Returns
+/// `plan` if there is none.
 pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> SimulationPlan {
     let mut attempts = 0;
     let mut fails = |plan: SimulationPlan| {
@@ -138,7 +138,7 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
                 .is_some_and(|found| found.invariant == violation.invariant)
     };
     let mut least = plan;
-    // The first violation ends a run, so the run needs no more time than that.
+    // First try ending the run at the time of the violation.
     let shorter = SimulationPlan { lasts_ms: plan.lasts_ms.min(violation.at_ms), ..plan };
     if fails(shorter) {
         least = shorter;
@@ -162,7 +162,7 @@ pub fn shrink(seed: u64, plan: SimulationPlan, violation: &Violation) -> Simulat
     least
 }
 
-/// The command that plays this run again.
+/// Returns the command line that reproduces this run.
 pub fn command(seed: u64, plan: &SimulationPlan) -> String {
     let tempo = match plan.tempo {
         Tempo::Hectic => "hectic",

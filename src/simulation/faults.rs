@@ -1,12 +1,14 @@
-//! The faults of a simulated cluster: which ones occur, when, and how they end.
+//! Fault injection: chooses which faults occur, when, and for how long.
 //!
-//! Promises: the same seed and the same kinds give the same faults; every fault ends, at the latest
-//! with [`Nemesis::end_all`]; at most `MAX_AT_ONCE` are active at a time. Faults that destroy what
-//! a disk held affect one disk, and the next one comes only after everything was copied back to it:
-//! with two of three copies gone, no promise could hold.
+//! Guarantees:
+//! - The same seed and fault kinds produce the same faults.
+//! - Every fault ends, at the latest in [`Nemesis::heal_all`]. No fault starts while
+//!   `MAX_ACTIVE_FAULTS` are active.
+//! - Only one disk loses data at a time, and it is rebuilt before the next fault, because no
+//!   guarantee survives the loss of two of three replicas.
 //!
-//! To add a kind: a line in [`FaultKind`] (`kinds.rs`), one in its `name`, an arm in `strikes.rs`,
-//! and for faults that last, one in `Nemesis::end`.
+//! To add a fault, extend [`FaultKind`] and its `name`, inject it in the `injection` module and, if
+//! it has a duration, undo it in `Nemesis::heal`.
 
 mod strikes;
 
@@ -20,20 +22,19 @@ use super::{World, detection};
 use crate::clock::Dice;
 use crate::store::memory::{FILES, Snapshot};
 
-/// How many faults are active at a time at most: with more a cluster does nothing at all, which
-/// shows nothing.
+/// Maximum number of concurrent faults. With more, the cluster makes no progress and the run tests
+/// nothing.
 const MAX_AT_ONCE: usize = 4;
-/// How wrong a clock may be, in seconds.
+/// Maximum injected wall clock offset, in seconds.
 const CLOCK_OFF_S: i64 = 3_600;
-/// How much too fast a clock may be, in millionths: ten times what a bad quartz
-/// does.
+/// Maximum injected clock drift: ten times the drift of a bad quartz oscillator.
 const MAX_DRIFT_PPM: u32 = 1_000;
-/// How often a kind is drawn at most until it is one that the run has.
+/// Maximum number of random draws to find a fault kind that the run enables.
 const DRAWS: u32 = 4;
-/// How long a fault lasts at most, in paces of the plan.
+/// Maximum duration of a fault, as a multiple of the mean interval between faults.
 const LASTS_PACES: u64 = 15;
 
-/// The end of a fault.
+/// The action that ends an injected fault.
 #[derive(Clone, Debug)]
 enum Cure {
     KindNetwork(FaultKind),
@@ -47,29 +48,29 @@ enum Cure {
     Room(usize),
     ReadableDisk(usize),
     WorkingModules(usize),
-    /// The power of a lying disk fails.
+    /// Cuts the power of a node whose disk has been ignoring fsync.
     Truth(usize),
 }
 
-/// Causes and ends the faults of a run.
+/// Injects and heals the faults of a run, like Jepsen's nemesis.
 pub struct Nemesis {
     dice: Dice,
     kinds: FaultSet,
-    /// The time between two faults. A fault lasts some of these.
+    /// Mean interval between faults. Fault durations scale with it.
     pace_ms: u64,
     next_ms: u64,
-    /// The active faults, by when they end.
+    /// Heal actions of the active faults, ordered by due time.
     cures: BTreeMap<(u64, u64), Cure>,
     struck: u64,
-    /// How many faults of each kind there were.
+    /// Number of faults injected, by kind.
     pub counts: BTreeMap<FaultKind, u64>,
-    /// Whether a disk lost what it held: no further data may be lost before it is refilled.
+    /// Whether a disk has lost data. No new fault is injected until it is rebuilt.
     destroyed: bool,
-    /// How often nodes had set their strict items aside when that was last looked at.
+    /// The simulation's count of strict store resets at the previous step.
     set_aside: u64,
-    /// How many nodes may still be added.
+    /// Number of nodes that may still be added.
     joiners: usize,
-    /// The node whose running disk was copied, and when the snapshot may be restored.
+    /// A disk snapshot of a running node: the node, the earliest restore time and the contents.
     snapshot: Option<(usize, u64, Snapshot)>,
 }
 
@@ -88,7 +89,8 @@ impl Nemesis {
             joiners: 2,
             snapshot: None,
         };
-        // A node that is cut off with an empty disk may found a cluster of its own.
+        // A wipe counts too, because an isolated node with an empty disk may bootstrap a second
+        // cluster.
         let mistakes = [FaultKind::Twin, FaultKind::Founding, FaultKind::Wipe];
         world.may_be_mistaken = kinds.has_any(&mistakes);
         if kinds.has(FaultKind::ClockDrift) {
@@ -122,17 +124,18 @@ impl Nemesis {
         *self.counts.entry(kind).or_default() += 1;
     }
 
-    /// Whether a disk must be refilled from the other nodes.
+    /// Returns true if a disk has lost data and no faults are active, so that it should be rebuilt
+    /// now.
     pub fn wants_refill(&self) -> bool {
         self.destroyed && self.cures.is_empty()
     }
 
-    /// Every disk holds what it should again.
+    /// Records that all lost data has been rebuilt, which allows new faults.
     pub fn refilled(&mut self) {
         self.destroyed = false;
     }
 
-    /// Ends the faults whose time is over, and causes the next one when it is due.
+    /// Heals the faults that are due to end, and injects the next fault if it is due.
     pub fn act(&mut self, world: &mut World) {
         while let Some(entry) = self.cures.first_entry() {
             if entry.key().0 > world.now_ms {
@@ -153,9 +156,9 @@ impl Nemesis {
         }
     }
 
-    /// Draws among all kinds, several times if necessary: with few kinds there are fewer faults,
-    /// and leaving out one kind changes little else. A wrong secret is a special kind of partition,
-    /// and takes turns with it.
+    /// Picks an enabled fault kind, or `None` if all draws miss. Drawing from all kinds means that
+    /// disabling one kind barely changes the rest of the schedule. `WrongSecret` is a form of
+    /// partition and alternates with `Partition`.
     fn draw(&mut self) -> Option<FaultKind> {
         let is_strangers_turn = self.struck % 2 == 1 || !self.kinds.has(FaultKind::Partition);
         (0..DRAWS).find_map(|_| {
@@ -170,7 +173,7 @@ impl Nemesis {
         })
     }
 
-    /// Ends all faults.
+    /// Heals all active faults.
     pub fn end_all(&mut self, world: &mut World) {
         for (_, cure) in std::mem::take(&mut self.cures) {
             self.end(world, cure);
@@ -179,7 +182,7 @@ impl Nemesis {
 
     fn until(&mut self, world: &mut World, kind: FaultKind, cure: Cure) {
         let lasts_ms = match kind {
-            // Most pauses are as short as those that must not matter.
+            // Keep most pauses short enough that the failure detector should tolerate them.
             FaultKind::Pause if self.below(3) > 0 => {
                 self.below(detection::FORGIVEN_PAUSE_MS.min(2 * self.pace_ms)) + 1
             }
@@ -261,13 +264,13 @@ impl Nemesis {
 }
 
 impl World {
-    /// Pauses a process. Its events wait.
+    /// Pauses a node's process and buffers its events.
     pub(super) fn pause(&mut self, node: usize) {
         self.nodes[node].paused = Some(Vec::new());
         self.nodes[node].paused_ms = self.now_ms;
     }
 
-    /// A paused process goes on, and all its waiting events happen at once.
+    /// Resumes a paused node and immediately processes its buffered events.
     pub(super) fn resume(&mut self, node: usize) {
         let Some(held) = self.nodes[node].paused.take() else {
             return;

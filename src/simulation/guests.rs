@@ -1,7 +1,7 @@
-//! The modules of a simulated cluster, and how they fail.
+//! Runs merge modules in the simulation and injects module failures.
 //!
-//! Promises: each node uses the modules of [`NativeGuests`], or in a trial the module under trial;
-//! a fault makes those of one node trap, decline or be missing until it is over.
+//! Nodes use [`NativeModuleRunner`] or the user's module under test. During a module fault, all of
+//! one node's module calls trap, decline to merge or report a missing module.
 
 use std::rc::Rc;
 
@@ -12,7 +12,7 @@ use crate::protocol::catalog::Catalog;
 use crate::protocol::effect::{GuestReply, GuestRequest, JobId};
 use crate::reconcile::native::NativeGuests;
 
-/// How a node's modules behave.
+/// How a node's module calls behave: normally, or with an injected failure.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum Modules {
     #[default]
@@ -22,16 +22,16 @@ pub(super) enum Modules {
     Missing,
 }
 
-/// The tables of a cluster, and the modules with which it folds.
+/// The tables and merge modules of a simulated cluster.
 pub(super) struct Scene {
-    /// The tables that every node's config defines.
+    /// Adds the tables that every node's config defines to a catalog.
     pub tables: Rc<dyn Fn(&mut Catalog)>,
-    /// Folds with the module under trial, and records that; none: the native modules.
+    /// Runs the user's module under test and records its merges. `None` selects the native modules.
     pub ledger: Option<Box<Ledger>>,
 }
 
 impl Scene {
-    /// The usual scene, in which some tables keep their changes.
+    /// Returns the default scenario with change feeds enabled on some tables.
     pub fn followed() -> Self {
         Scene { tables: Rc::new(propose_followed_tables), ledger: None }
     }

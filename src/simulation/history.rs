@@ -1,4 +1,4 @@
-//! What clients did with each item and which answers they got, in the form that the checks need.
+//! Per-item history of client operations and their outcomes, used by the invariant checks.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use super::tables::{SimTable, TABLES};
 use crate::protocol::id::ItemKey;
 use crate::protocol::siblings::SiblingSet;
 
-/// Writes of one item, by their numbers.
+/// A bit set of indices into an item's write history.
 #[derive(Clone, Debug, Default)]
 pub struct Seen(Vec<u64>);
 
@@ -37,19 +37,19 @@ impl Seen {
     }
 }
 
-/// A write as its client knows it.
+/// A write and its outcome, from the client's point of view.
 #[derive(Clone, Debug)]
 pub struct Write {
-    /// None: a deletion.
+    /// The written value, or `None` for a delete.
     pub value: Option<Bytes>,
-    /// The writes of this key that its client had seen.
+    /// Earlier writes of the item that the client had observed, which this write supersedes.
     pub seen: Seen,
-    /// Whether the client got the answer that the write is stored.
+    /// Whether the client received an acknowledgement.
     pub acknowledged: bool,
-    /// Whether enough nodes acknowledged the write that the plan's faults cannot have destroyed it.
+    /// Whether enough replicas acknowledged the write that it must survive the plan's faults.
     pub survives: bool,
     pub asked_ms: u64,
-    /// When the write ends, by the world's time.
+    /// Expiry time in simulation time, if the write has a TTL.
     pub ends_ms: Option<u64>,
     /// The client's retry after many other writes, if it sent one.
     pub late_retry: Option<LateRetry>,
@@ -65,7 +65,7 @@ pub struct LateRetry {
     pub has_new_primaries: bool,
 }
 
-/// A write that only owners acknowledged.
+/// A write acknowledged by a strict quorum, that is, by primaries only.
 #[derive(Clone, Copy, Debug)]
 pub struct Strict {
     pub write: usize,
@@ -73,14 +73,14 @@ pub struct Strict {
     pub at_ms: u64,
 }
 
-/// An addition that the client sent twice: it counts once.
+/// A counter increment that the client sent twice and that must be applied at most once.
 #[derive(Clone, Copy, Debug)]
 struct Twice {
     amount: i64,
     is_added: bool,
 }
 
-/// The history of one item.
+/// All client operations on one item.
 #[derive(Clone, Debug)]
 pub struct History {
     pub table: SimTable,
@@ -91,17 +91,17 @@ pub struct History {
     pub strict: Vec<Strict>,
     pub lines_asked: BTreeSet<String>,
     pub lines_acknowledged: BTreeSet<String>,
-    /// Additions that clients sent twice, by the number of the client's operation.
+    /// Increments that were sent twice, by operation id.
     twice: BTreeMap<u64, Twice>,
-    /// What acknowledged operations added to a counter.
+    /// Sum of the acknowledged counter increments.
     pub sum: i64,
-    /// What operations of unknown outcome may have added, downwards and upwards.
+    /// Sum of the negative increments whose outcome is unknown.
     pub less: i64,
     pub more: i64,
 }
 
 impl History {
-    /// A history for each item that clients use.
+    /// Creates an empty history for each item of the workload.
     pub fn of_all(world: &World) -> Vec<History> {
         let mut items = Vec::new();
         for table in TABLES {
@@ -129,12 +129,12 @@ impl History {
         items
     }
 
-    /// The item's name, for people.
+    /// Returns the item's display name, `table/key`.
     pub fn name(&self) -> String {
         format!("{}/{}", self.table.name, self.key.escape_ascii())
     }
 
-    /// Notes a write that a client is about to send, and returns its number.
+    /// Records a write that is about to be sent and returns its index.
     pub fn add_write(&mut self, write: Write) -> usize {
         let number = self.writes.len();
         if let Some(value) = &write.value {
@@ -144,14 +144,13 @@ impl History {
         number
     }
 
-    /// The write that a value came from.
+    /// Returns the index of the write with this value, or `None` if no client wrote it.
     pub fn write_of(&self, value: &Bytes) -> Option<usize> {
         self.by_value.get(value).copied()
     }
 
-    /// The writes that a client may claim to have seen when it gets this set. The set's context
-    /// also covers what these versions superseded, but the history only knows what their writers
-    /// had seen.
+    /// Returns the writes that a client observes by reading `set`: its siblings and everything that
+    /// their writers had observed. The set's causal context may cover more.
     pub fn seen_in(&self, set: &SiblingSet) -> Seen {
         let mut seen = Seen::default();
         for (_, version) in set.siblings() {
@@ -164,12 +163,13 @@ impl History {
         seen
     }
 
-    /// Only owners acknowledged a write.
+    /// Records that a strict quorum of `w` primaries acknowledged a write.
     pub fn note_strict(&mut self, write: usize, w: u32, at_ms: u64) {
         self.strict.push(Strict { write, w, at_ms });
     }
 
-    /// An operation has added this, or may have. An operation that is sent twice has a number.
+    /// Records an acknowledged or indeterminate counter increment. Attempts with the same
+    /// `duplicate_id` count as one increment.
     pub fn on_addition(&mut self, amount: i64, twice: Option<u64>, is_added: bool) {
         match twice {
             Some(operation) => {
@@ -182,14 +182,15 @@ impl History {
         }
     }
 
-    /// All attempts are over: adds the operations that were sent twice.
+    /// Adds each duplicated increment to the totals once. Call this after all attempts have
+    /// finished.
     pub fn count_twice(&mut self) {
         for (_, twice) in std::mem::take(&mut self.twice) {
             self.on_addition(twice.amount, None, twice.is_added);
         }
     }
 
-    /// An operation of unknown outcome would have added this.
+    /// Widens the counter's bounds by an increment whose outcome is unknown.
     fn unknown(&mut self, amount: i64) {
         self.less += amount.min(0);
         self.more += amount.max(0);

@@ -1,10 +1,11 @@
-//! The admission of simulated nodes: each node is admitted in the same way as by the server, and
-//! regularly checks whether it may stay.
+//! Admission checks of simulated nodes, at startup and periodically while running.
 //!
-//! Promises: the decisions are those of `membership/admission.rs`; a refused start leaves the disk
-//! as it is; the questions take no time and use no random numbers, so that they change nothing in a
-//! run where no node has a wrong identity. What clients wrote to a cluster of one before it gave
-//! itself up is lost here: the server takes it along (`server/carry.rs`).
+//! The decisions come from the same code as in the server. A rejected start leaves the disk
+//! unchanged. Peer queries take no simulated time and use no random numbers, so they do not affect
+//! runs without identity faults.
+//!
+//! Unlike the server, the simulator does not migrate the data of an accidental single-node cluster
+//! when its node joins the real one.
 
 use super::disk::{Disk, ask_now};
 use super::members::Standing;
@@ -17,7 +18,7 @@ use crate::protocol::membership::lease::{LEASE_RECORD, Lease};
 use crate::protocol::membership::{Fault, Identity, Persisted, Status};
 use crate::store::Store;
 
-/// How often a running node checks whether it may stay, and a waiting one asks for admission.
+/// Interval between admission checks, for both running and waiting nodes.
 const LOOK_MS: u64 = 1_000;
 
 impl World {
@@ -30,7 +31,7 @@ impl World {
         }
     }
 
-    /// The reply from an address.
+    /// Returns the reply that the peer at `address` would give to an admission query.
     fn reply(&self, from: usize, at: &Address) -> Reply {
         let Some(&target) = self.by_address.get(at) else {
             return Reply::Nobody;
@@ -94,7 +95,8 @@ impl World {
         (memory, lease)
     }
 
-    /// Admits a node, and returns what it may remember. A node that has to wait asks again later.
+    /// Runs the admission check of a starting node. Returns the membership state to start with, or
+    /// `None` if the node is rejected or must wait. A waiting node retries later.
     pub(super) fn admit(&mut self, node: usize) -> Option<Option<Persisted>> {
         if self.nodes[node].disk.full {
             // The server exits if it cannot persist its new incarnation, and is restarted.
@@ -112,7 +114,8 @@ impl World {
                 if let Some(memory) = memory.as_mut().filter(|_| behind) {
                     memory.lost_items();
                 }
-                // A full disk explains the lack, and strict tables have acknowledged nothing then.
+                // If a full disk explains the stale state, keep the strict data: Raft acknowledged
+                // nothing while the disk was full.
                 if behind && !self.nodes[node].disk.was_full {
                     self.set_strict_aside(node);
                 }
@@ -144,7 +147,7 @@ impl World {
                 self.tell(None, || format!("{name} is refused: {fault}"));
                 if matches!(fault, Fault::Removed) && self.nodes[node].standing == Standing::Leaving
                 {
-                    // It had left, and lost power before its own disk knew that.
+                    // The node had left the cluster but lost power before persisting that.
                     self.nodes[node].standing = Standing::Gone;
                 }
                 None
@@ -165,7 +168,8 @@ impl World {
         self.on_recorded(node, name);
     }
 
-    /// A node that was not admitted tries again.
+    /// Tries again to start a node that was not admitted, unless it has started or been removed
+    /// since.
     pub(super) fn knock(&mut self, node: usize, life: u64) {
         let sim = &self.nodes[node];
         let returns = !matches!(sim.standing, Standing::Condemned | Standing::Gone);
@@ -174,7 +178,7 @@ impl World {
         }
     }
 
-    /// A running node checks whether it may stay.
+    /// Repeats the admission check of a running node, and stops or wipes the node if it fails.
     pub(super) fn look_again(&mut self, node: usize) {
         let since_ms = self.now_ms - self.nodes[node].started_ms;
         if !self.may_be_mistaken || !since_ms.is_multiple_of(LOOK_MS) {
@@ -211,7 +215,7 @@ impl World {
         }
     }
 
-    /// Starts a copy of a node's disk elsewhere, under the same name.
+    /// Starts a clone of a node at a new address, with the same name and a copy of its disk.
     pub(super) fn start_twin(&mut self, of: usize) {
         let twin = self.add();
         let copy = self.nodes[of].disk.store.snapshot();
@@ -223,7 +227,7 @@ impl World {
         self.start(twin);
     }
 
-    /// Starts a node that is down under a wrong name: that must have no effect.
+    /// Starts a stopped node under a wrong name and checks that its disk is unchanged.
     pub(super) fn start_misnamed(&mut self, node: usize) {
         let own = self.nodes[node].identity.clone();
         let before = self.nodes[node].disk.store.snapshot();
@@ -231,7 +235,7 @@ impl World {
             Identity { name: "typo".into(), node: NodeId::of("typo"), ..own.clone() };
         self.start(node);
         if self.is_up(node) {
-            // This is long enough for its store to be written.
+            // The node was wrongly admitted. Run long enough for it to write to its store.
             self.run(LOOK_MS);
             self.end(node, false);
         }

@@ -1,69 +1,69 @@
-//! The kinds of faults, and sets of them as people write them.
+//! Fault kinds and the `--faults` syntax for sets of them.
 //!
-//! Promises: a set can be read from the text that it prints; the error for an unknown name lists
-//! the known ones.
+//! A set round-trips through `Display` and `FromStr`. The error for an unknown name lists the valid
+//! names.
 
 use std::fmt;
 use std::str::FromStr;
 
-/// One kind of fault.
+/// A kind of fault that the simulator can inject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum FaultKind {
-    /// All messages take long, and overtake one another more often than usual.
+    /// All messages get higher latency and are reordered more often.
     Delay,
     Loss,
     Duplication,
-    /// One link carries nothing, one way.
+    /// One link drops all messages in one direction.
     OneWay,
-    /// Two groups cannot reach each other, or only one way, or only through one node that reaches
-    /// both.
+    /// A network partition, which may be asymmetric or have a bridge node that reaches both sides.
     Partition,
-    /// The links of some nodes hold back their messages, beginning one after the other, and release
-    /// them in another order (FoundationDB's swizzle-clogging).
+    /// Links stall and later release their messages, in a random order of links (FoundationDB's
+    /// swizzle-clogging).
     Clog,
-    /// Everything that a node does takes twenty times as long.
+    /// All of a node's operations take twenty times as long.
     SlowNode,
     SlowDisk,
-    /// A process is paused, while its clocks go on.
+    /// A process is paused while its clocks keep running.
     Pause,
-    /// A process is killed at some event, before it has completed it.
+    /// A process is killed in the middle of handling an event.
     Kill,
-    /// A machine falls silent, and loses what its durability does not promise.
+    /// A host loses power: it stops responding and loses unsynced writes.
     PowerLoss,
     DiskFull,
     ReadErrors,
-    /// A wall clock is set forwards or back.
+    /// A node's wall clock jumps forwards or backwards.
     ClockStep,
-    /// Clocks are wrong and too fast from the beginning.
+    /// Clocks have an offset and run fast for the entire run.
     ClockDrift,
-    /// A node's modules trap, decline or are missing.
+    /// A node's merge modules trap, decline to merge or are missing.
     Modules,
-    /// A node loses its disk.
+    /// A node's disk is erased.
     Wipe,
-    /// A node gets an old copy of its disk back, including its identity.
+    /// A node's disk is rolled back to an earlier image, including its identity.
     OldCopy,
-    /// A stored row cannot be read any more.
+    /// A stored row becomes unreadable.
     Corruption,
-    /// A further node joins.
+    /// A new node joins the cluster.
     Join,
-    /// An operator asks a node to leave.
+    /// An operator decommissions a node.
     Leave,
-    /// A node dies for good, and is removed.
+    /// A node fails permanently and is removed from the cluster.
     Remove,
-    /// A machine falls silent while its store is being written: some files have their changes,
-    /// others do not.
+    /// A host loses power during I/O, so that only some files get their pending writes.
     TornWrites,
-    /// A disk claims to have synced data that it has not; then its power fails.
+    /// A disk acknowledges fsync without persisting the data, and then loses power.
     LyingDisk,
-    /// A copy of a node's disk is started elsewhere, while the node runs or counts as dead.
+    /// A second node starts from a copy of a node's disk, while the original is running or
+    /// considered dead.
     Twin,
     /// A node is started once under a wrong name.
     WrongName,
     /// A disk is restored from a snapshot that was taken while its node ran.
     Snapshot,
-    /// The first seed starts with an empty disk, before it can reach another node.
+    /// The first seed node starts with an empty disk while isolated, and may bootstrap a second
+    /// cluster.
     Founding,
-    /// A node is started with another secret than the others, so they refuse each other.
+    /// A node has the wrong cluster secret, so peer authentication fails.
     WrongSecret,
 }
 
@@ -135,7 +135,7 @@ impl FaultKind {
     }
 }
 
-/// Some kinds of faults.
+/// A bit set of fault kinds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FaultSet(u32);
 
@@ -175,7 +175,7 @@ impl fmt::Display for FaultSet {
     }
 }
 
-/// The text is no name of a fault.
+/// Error for an unrecognized fault name.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("no fault is called {name:?}; there are: {}", FaultSet::of(&FaultKind::ALL))]
 pub struct UnknownFault {

@@ -1,22 +1,24 @@
-//! The simulator: whole clusters of the machines that the server runs, on a simulated network,
-//! disks and clocks, from a seed.
+//! Deterministic simulation testing: runs clusters of the server's state machines on a simulated
+//! network, disks and clocks.
 //!
-//! A [`World`] holds some nodes, each a [`Machine`] over a [`MemoryStore`], and one queue of events
-//! in virtual time. Messages pass through the wire's codec and may be delayed, lost, repeated and
-//! reordered; links fail one way or hold messages back; nodes crash at any event, pause, are slow,
-//! and come back with what their disk holds, or with less. Promises: the same seed and the same
-//! calls give the same run, event for event ([`World::trace_hash`] shows it).
+//! A [`Simulation`] holds several nodes, each a [`Machine`] with a [`MemoryStore`], and one event
+//! queue in virtual time. Messages go through the real wire codec and can be delayed, lost,
+//! duplicated and reordered. Links can fail in one direction or stall. Nodes can crash at any
+//! event, pause or slow down, and restart with or without data loss.
 //!
-//! `network.rs`, `disk.rs`, `clocks.rs` and `guests.rs` simulate what nodes run on, `identity.rs`
-//! decides which may start, `faults.rs` causes faults, `workload.rs` runs clients, `check.rs`
-//! checks the invariants of the protocol against what clients saw, `explore.rs` plays seeds and
-//! reduces failures, and `seeds.rs` lists those that every build plays. `audit.rs`, `coverage.rs`,
-//! `detection.rs` and `trace.rs` only observe. `strict.rs` adds a strict table, and `trial/` has such
-//! a cluster fold with a user's module.
+//! Guarantees: the same seed and the same calls produce the same sequence of events, which
+//! [`Simulation::trace_hash`] verifies.
+//!
+//! - Environment: `network`, `disk`, `clocks`, `module_runner` and `admission`.
+//! - Inputs: `faults` injects faults, `workload` runs clients, and `strict` adds a strict table.
+//! - Verification: `check` compares the client history with the protocol's invariants.
+//! - Search: `explore` runs seeds and shrinks failures. `seeds` lists the seeds that every build
+//!   runs.
+//! - Passive observers: `audit`, `coverage`, `detection` and `trace`.
+//! - `module_simulation` tests a user's merge module in a simulated cluster.
 //!
 //! [`MemoryStore`]: crate::store::memory::MemoryStore
 
-// The crates on which the simulator builds.
 use kinfold_base::clock;
 use kinfold_protocol::{self as protocol, format};
 use kinfold_reconcile as reconcile;
@@ -96,7 +98,7 @@ use crate::protocol::strict::request::Response as StrictResponse;
 use crate::protocol::time::Now;
 use crate::store::Store;
 
-/// An event that will happen.
+/// An entry in the simulation's event queue.
 enum Event {
     Tick {
         node: usize,
@@ -108,21 +110,21 @@ enum Event {
         life: u64,
         to: NodeId,
         message: Box<Message>,
-        /// Whether the peer is up, but its release cannot express the message.
+        /// Whether delivery failed because the negotiated wire version cannot encode the message.
         unsaid: bool,
     },
-    /// The connection to a killed process breaks.
+    /// The connection to a crashed peer is reset.
     Disconnected {
         node: usize,
         life: u64,
         peer: NodeId,
     },
-    /// The store of a node makes its next change.
+    /// A node's store commits its next queued write.
     Commit {
         node: usize,
         life: u64,
     },
-    /// The store of a node reads.
+    /// A node's store executes a read.
     ReadNow {
         node: usize,
         life: u64,
@@ -141,12 +143,12 @@ enum Event {
         job: JobId,
         reply: GuestReply,
     },
-    /// A node that was not admitted tries again.
+    /// A node that was not admitted to the cluster tries to start again.
     Knock {
         node: usize,
         life: u64,
     },
-    /// A paused process goes on and finds a client's request in its sockets.
+    /// A resumed node receives a client request that arrived while it was paused.
     Asked {
         node: usize,
         life: u64,
@@ -154,14 +156,14 @@ enum Event {
         item: Box<ItemRequest>,
         asked_ms: u64,
     },
-    /// A client's request for a strict table reaches a node.
+    /// A client request for a strict table reaches a node.
     AskedStrict {
         node: usize,
         life: u64,
         input: Box<Input>,
         asked_ms: u64,
     },
-    /// A module that arrived is on disk.
+    /// A node finishes writing a received module to disk.
     Kept {
         node: usize,
         life: u64,
@@ -169,73 +171,74 @@ enum Event {
     },
 }
 
-/// One node: what survives a crash, and what does not.
+/// The durable and volatile state of one simulated node.
 struct SimNode {
     identity: Identity,
     disk: Disk,
     clock: NodeClock,
     modules: Modules,
-    /// None while it is down.
+    /// The node's state machine, or `None` while the node is down.
     machine: Option<Machine>,
-    /// The number of this life: events of earlier lives have no effect.
+    /// Incremented at each start. Events addressed to earlier incarnations are dropped.
     life: u64,
     started_ms: u64,
-    /// How its last life ended.
+    /// When and how the node last crashed.
     end: Option<End>,
-    /// How many times slower than normal everything is that the node does.
+    /// Factor by which all of the node's delays are multiplied.
     slowness: u64,
-    /// While the node is paused: the events that wait for it.
+    /// Events buffered while the node is paused. `None` if it is not paused.
     paused: Option<Vec<Event>>,
-    /// When it was last paused.
+    /// Start time of the node's latest pause.
     paused_ms: u64,
-    /// After this many events its process ends, before it has completed the last one.
+    /// A pending crash that interrupts the node in the middle of a future event.
     doomed: Option<Doom>,
     standing: Standing,
 }
 
-/// A cluster, and everything that happens to it.
+/// A simulated cluster: its nodes, network, event queue and observers.
 pub struct World {
     settings: Settings,
     pub now_ms: u64,
-    /// By virtual time, then by the order in which events were planned.
+    /// Pending events, ordered by virtual time and then by scheduling order.
     events: BTreeMap<(u64, u64), Event>,
     planned: u64,
-    /// How many events have happened.
+    /// Number of events processed so far.
     pub happened: u64,
     dice: Dice,
     nodes: Vec<SimNode>,
     by_address: BTreeMap<Address, usize>,
     network: Network,
-    /// The answers to clients, until the test takes them.
+    /// Responses to item requests that the test has not consumed yet.
     pub responses: BTreeMap<RequestId, Response>,
-    /// The answers to operators, in the same way.
+    /// Results of catalog changes that the test has not consumed yet.
     pub outcomes: BTreeMap<RequestId, Result<Applied, PublishRefused>>,
-    /// The pages for clients, in the same way.
+    /// Scan responses that the test has not consumed yet.
     pages: BTreeMap<RequestId, Result<Page, Refusal>>,
-    /// The answers to readers of changes, in the same way.
+    /// Change feed responses that the test has not consumed yet.
     changes: BTreeMap<RequestId, Result<Changes, Refusal>>,
-    /// The answers to clients of the strict table, in the same way.
+    /// Strict table responses that the test has not consumed yet.
     strict_responses: BTreeMap<RequestId, StrictResponse>,
-    /// Where the items of the strict table are; empty if there is none.
+    /// Partition and key of each item in the strict table. Empty if the run has no strict table.
     strict_places: Vec<(Partition, ItemKey)>,
-    /// How often nodes have set their strict items aside.
+    /// Number of times that a node discarded its outdated strict table data.
     strict_set_aside: u64,
     next_request: u64,
     patience: Patience,
-    /// Every minted dot, and the value of its write.
+    /// The value written under each dot, for checking that dots are unique.
     pub minted: BTreeMap<Dot, Option<Bytes>>,
-    /// The tables in which every value is written once, and the dot of each such value.
+    /// Tables in which clients write each value only once, so that a value identifies its write.
     registers: BTreeSet<TableId>,
     dots: BTreeMap<Bytes, Dot>,
-    /// How many changes stores made to rows.
+    /// Total number of row changes across all stores.
     pub row_writes: u64,
-    /// The first violation; the run ends with it.
+    /// The first invariant violation, which ends the run.
     pub violation: Option<Violation>,
     pub detection: Detection,
     /// The checks that this run evaluated, and the exemptions that it needed.
     coverage: Coverage,
     audit: StoreAudit,
-    /// Whether nodes may have wrong identities, and check for that.
+    /// Whether running nodes periodically repeat their admission check. Set if faults can give a
+    /// node a wrong identity.
     may_be_mistaken: bool,
     scene: Scene,
     tracer: Option<Tracer>,
@@ -246,11 +249,11 @@ fn address(node: usize) -> Address {
     format!("10.0.0.{}:1", node + 1).into()
 }
 
-/// How many of the nodes are seeds for all.
+/// Number of nodes that every node lists as gossip seeds.
 const SEEDS: usize = 3;
 
 impl World {
-    /// A cluster whose nodes all start at once.
+    /// Creates a cluster and starts all its nodes.
     pub fn new(seed: u64, settings: Settings) -> Self {
         let scene = match settings.follows {
             true => Scene::followed(),
@@ -259,7 +262,7 @@ impl World {
         World::of(seed, settings, scene)
     }
 
-    /// A cluster with tables and modules of its own.
+    /// Creates and starts a cluster with custom tables and modules.
     fn of(seed: u64, settings: Settings, scene: Scene) -> Self {
         let mut world = World {
             settings,
@@ -302,13 +305,12 @@ impl World {
         world
     }
 
-    /// Keeps the events of each item from here on.
+    /// Starts recording a per-item event trace.
     pub fn keep_story(&mut self) {
         self.tracer = Some(Tracer::default());
     }
 
-    /// Adds a node that is not started yet. It has the first nodes as seeds, and will ask them to
-    /// join.
+    /// Adds a stopped node and returns its index. When started, it joins through the seed nodes.
     pub fn add(&mut self) -> usize {
         let node = self.nodes.len();
         let name = format!("n{node}");
@@ -351,7 +353,7 @@ impl World {
         self.dice.next_u64() % bound.max(1)
     }
 
-    /// How many times slower than normal a node is.
+    /// Returns the factor by which a node's delays are multiplied.
     fn slowness(&self, node: usize) -> u64 {
         self.nodes[node].slowness
     }
@@ -361,7 +363,8 @@ impl World {
         self.events.insert((self.now_ms + in_ms, self.planned), event);
     }
 
-    /// An invariant does not hold. Only the first violation counts, because others follow from it.
+    /// Records an invariant violation. Only the first is kept, because later ones are usually its
+    /// consequences.
     fn violated(&mut self, invariant: u8, item: Option<&ItemKey>, what: impl FnOnce() -> String) {
         if self.violation.is_none() {
             let what = what();
@@ -371,20 +374,21 @@ impl World {
         }
     }
 
-    /// Adds to the story of the run, if it is kept.
+    /// Appends an event to the trace, if tracing is enabled.
     fn tell(&mut self, item: Option<&ItemKey>, text: impl FnOnce() -> String) {
         if let Some(tracer) = &mut self.tracer {
             tracer.tell(self.now_ms, item, text());
         }
     }
 
-    /// The last events of an item and of the cluster, as lines; none if no story was kept.
+    /// Returns the most recent trace lines for an item and for the cluster. Empty if tracing is
+    /// disabled.
     pub fn story(&self, item: Option<&ItemKey>) -> Vec<String> {
         let tracer = self.tracer.as_ref();
         tracer.map_or_else(Vec::new, |tracer| tracer.story(item))
     }
 
-    /// A node begins a life with what its store holds.
+    /// Starts a new incarnation of a node from its stored state, if it passes the admission check.
     pub fn start(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
         let Some(persisted) = self.admit(node) else {
@@ -393,7 +397,8 @@ impl World {
         let seed = self.dice.next_u64();
         let now = self.now(node);
         let pace = Pace::new(self.settings.gossip_interval_ms);
-        // Seeds that left the cluster are of no use: operators keep the list up to date.
+        // Add the current members to the seed list, as an operator would, because the original
+        // seeds may have left.
         let members: Vec<_> = self.members().into_iter().map(address).collect();
         let seeds = &mut self.nodes[node].identity.seeds;
         let missing = members.into_iter().filter(|seed| !seeds.contains(seed));
@@ -402,8 +407,8 @@ impl World {
         let sim = &mut self.nodes[node];
         sim.life += 1;
         sim.started_ms = self.now_ms;
-        // Each start may be an upgrade or a downgrade: a third of all lives speak like 0.1, so that
-        // every cluster has mixed releases at some time.
+        // Every third incarnation uses the 0.1 wire version, so that restarts exercise upgrades,
+        // downgrades and mixed-version clusters.
         let is_first = (node as u64 + sim.life).is_multiple_of(3);
         sim.identity.wire_version =
             if self.settings.mixes_releases && is_first { format::FIRST } else { format::NEWEST };
@@ -438,12 +443,13 @@ impl World {
         self.show_shelf(node);
     }
 
-    /// A node stops at once. What its store had not committed is lost.
+    /// Crashes a node immediately. Uncommitted writes are lost.
     pub fn crash(&mut self, node: usize) {
         self.end(node, false);
     }
 
-    /// A node's process ends. Its machine then refuses connections, or is silent.
+    /// Terminates a node's process. If `silent`, its host drops packets instead of refusing
+    /// connections.
     fn end(&mut self, node: usize, silent: bool) {
         let at_ms = self.now_ms;
         let sim = &mut self.nodes[node];
@@ -463,14 +469,14 @@ impl World {
         }
     }
 
-    /// Destroys the content of a node's disk; the node must be down.
+    /// Erases a node's disk. The node must be down.
     pub fn wipe(&mut self, node: usize) {
         assert!(self.nodes[node].machine.is_none(), "the node is up");
         let incarnation = self.dice.next_u64();
         self.nodes[node].disk = Disk::new(incarnation);
     }
 
-    /// Whether a node runs.
+    /// Returns true if the node is running or paused.
     pub fn is_up(&self, node: usize) -> bool {
         self.nodes[node].machine.is_some()
     }
@@ -480,12 +486,13 @@ impl World {
         self.network.cut(from, to);
     }
 
-    /// Restores every link that was cut, and nothing else.
+    /// Restores all cut links. Does not restart nodes or stop random message loss.
     pub fn mend(&mut self) {
         self.network.mend_all();
     }
 
-    /// Starts every node that is down, and ends all faults of the network.
+    /// Restores all cut links, disables background message loss and duplication, and restarts
+    /// crashed nodes.
     pub fn heal(&mut self) {
         self.network.mend_all();
         self.settings.loss = 0;
@@ -493,7 +500,7 @@ impl World {
         self.start_all();
     }
 
-    /// Starts every node that is down.
+    /// Cancels scheduled crashes and starts every member that is down.
     fn start_all(&mut self) {
         for node in 0..self.nodes.len() {
             self.nodes[node].doomed = None;
@@ -504,27 +511,27 @@ impl World {
         }
     }
 
-    /// How many nodes there are, up or down.
+    /// Returns the number of nodes, including those that are down.
     pub fn len(&self) -> usize {
         self.nodes.len()
     }
 
-    /// The id of a node in the protocol.
+    /// Returns the protocol-level id of the node at this index.
     pub fn node_id(&self, node: usize) -> NodeId {
         self.nodes[node].identity.node
     }
 
-    /// The name of a node for people.
+    /// Returns a node's name for the trace, or an empty string if tracing is disabled.
     fn name(&self, node: usize) -> String {
         if self.tracer.is_some() { format!("n{node}") } else { String::new() }
     }
 
-    /// Whether the world is empty; it never is.
+    /// Returns true if the simulation has no nodes.
     pub fn is_empty(&self) -> bool {
         self.nodes.is_empty()
     }
 
-    /// The state of an item in a node's store.
+    /// Returns an item's sibling set in a node's store. Empty if the row is missing or unreadable.
     pub fn stored(&self, node: usize, table: &str, key: &[u8]) -> SiblingSet {
         let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref());
         let found = machine.and_then(|machine| {
@@ -537,7 +544,7 @@ impl World {
         found.unwrap_or_default()
     }
 
-    /// Plays events until the virtual time is this much later.
+    /// Processes events until virtual time has advanced by `duration_ms`.
     pub fn run(&mut self, for_ms: u64) {
         let until_ms = self.now_ms + for_ms;
         while let Some(entry) = self.events.first_entry() {
@@ -552,7 +559,7 @@ impl World {
         self.now_ms = until_ms;
     }
 
-    /// Plays on until `done` holds, at most this long. Returns whether it held.
+    /// Runs until `done` returns true. Returns false on timeout.
     pub fn run_until(&mut self, at_most_ms: u64, done: impl Fn(&World) -> bool) -> bool {
         let until_ms = self.now_ms + at_most_ms;
         while self.now_ms < until_ms {
@@ -569,7 +576,7 @@ impl World {
         self.trace.write(bytes);
     }
 
-    /// A hash over every message and answer so far, in their order.
+    /// Returns a hash of all messages and responses so far, for checking determinism.
     pub fn trace_hash(&self) -> u64 {
         self.trace.finish()
     }

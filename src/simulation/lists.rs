@@ -1,10 +1,9 @@
-//! A client of a simulated cluster that lists a table, page after page, while other clients write
-//! and everything fails.
+//! A simulated client that scans a table page by page during writes and faults.
 //!
-//! Each page covers a part of the table, from the end of the last one to the place where the next
-//! one begins. The promises of strict quorums are checked for every item in that part, shown or
-//! not: a write that was acknowledged before the client asked for the page, and not touched since,
-//! is there; a deleted item is not; and no item comes twice, because the parts do not overlap.
+//! Each page covers the key range between its start cursor and the next cursor. The strict quorum
+//! guarantees are checked for every item in that range: a write that was acknowledged before the
+//! request and not superseded is present, and a deleted item is absent. Ranges do not overlap, so
+//! no item appears twice.
 
 #[cfg(test)]
 pub(super) mod tests;
@@ -21,23 +20,23 @@ use crate::protocol::message::Response;
 use crate::protocol::scan::KeyRange;
 use crate::protocol::siblings::SiblingSet;
 
-/// The table that is listed: it has the most keys.
+/// The table to scan, chosen because it has the most keys.
 const TABLE: &str = "cold";
 
-/// A client that lists a table.
+/// A simulated client that scans a table repeatedly.
 pub struct Reader {
     dice: Dice,
-    /// The page that it waits for, and since when.
+    /// Id, parameters and send time of the page request in flight.
     asked: Option<(RequestId, PageAsk, u64)>,
-    /// The place from which it goes on.
+    /// Position at which the next page starts.
     place: Place,
     reverse: bool,
-    /// How many pages it got.
+    /// Number of pages received.
     pub pages: u64,
 }
 
 impl Reader {
-    /// The client for this seed.
+    /// Creates a scan client whose random choices derive from `seed`.
     pub fn new(seed: u64) -> Self {
         Reader {
             dice: Dice::from_seed(seed ^ 0x6c69_7374_6c69_7374),
@@ -48,11 +47,11 @@ impl Reader {
         }
     }
 
-    /// Takes the page that has arrived, and asks for the next.
+    /// Checks the pending page if it has arrived, then requests the next one.
     pub fn step(&mut self, world: &mut World, plan: &SimulationPlan, items: &[History]) {
         if let Some((id, ask, asked_ms)) = self.asked.take() {
             match world.pages.remove(&id) {
-                // A node that ends sends no answers.
+                // Wait only until a timeout, because a crashed node never responds.
                 None if world.now_ms < asked_ms + 2 * ask.timeout_ms => {
                     self.asked = Some((id, ask, asked_ms));
                     return;
@@ -65,7 +64,7 @@ impl Reader {
                         self.reverse = self.dice.next_u64().is_multiple_of(2);
                     }
                 }
-                // The client asks another node for the page again.
+                // Retry the page on a random node.
                 Some(Err(_)) | None => {}
             }
         }
@@ -84,7 +83,7 @@ impl Reader {
             reverse: self.reverse,
             limit,
             raw: true,
-            // A backup asks in this way.
+            // Sometimes omit the values, as backups do.
             brief: limit.is_multiple_of(3),
             deleted: false,
             r: 1 + below(3) as u32,
@@ -98,7 +97,7 @@ impl Reader {
 }
 
 impl World {
-    /// Asks a node for a page on behalf of a client.
+    /// Sends a scan request for one page to a node.
     pub(super) fn list(&mut self, node: usize, ask: PageAsk) -> RequestId {
         self.next_request += 1;
         let request = RequestId(self.next_request);
@@ -106,14 +105,14 @@ impl World {
         request
     }
 
-    /// How many partitions there are, according to any live node.
+    /// Returns the partition count according to the first running node, or `None` if it is unknown.
     fn partitions(&self) -> Option<u32> {
         let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref())?;
         Some(machine.ring()?.layout().partitions())
     }
 }
 
-/// Whether an item lies behind a place.
+/// Returns true if an item comes after the cursor in scan order.
 fn is_behind(place: &Place, partition: Partition, key: &ItemKey, reverse: bool) -> bool {
     let follows = |after: &ItemKey| match reverse {
         false => key > after,
@@ -123,7 +122,7 @@ fn is_behind(place: &Place, partition: Partition, key: &ItemKey, reverse: bool) 
         || partition == place.partition && place.after.as_ref().is_none_or(follows)
 }
 
-/// Checks a page against what was acknowledged before the client asked for it.
+/// Checks that a page reflects the writes acknowledged before it was requested.
 pub(super) fn on_page(
     world: &mut World,
     plan: &SimulationPlan,
@@ -187,7 +186,7 @@ pub(super) fn on_page(
     }
 }
 
-/// A write that is among these siblings, although this other one had replaced it.
+/// Returns a write that is still in `set` although `write` superseded it, if there is one.
 fn replaced_by(history: &History, write: usize, set: &SiblingSet) -> Option<usize> {
     let is_shown = |write: usize| {
         let value = history.writes[write].value.as_ref();
@@ -197,7 +196,7 @@ fn replaced_by(history: &History, write: usize, set: &SiblingSet) -> Option<usiz
     (0..history.writes.len()).find(|write| seen.contains(*write) && is_shown(*write))
 }
 
-/// The first of these writes that has a value which no other write replaced.
+/// Returns the first of `writes` that is neither a delete nor superseded, if any.
 fn untouched(history: &History, writes: Vec<usize>) -> Option<usize> {
     let is_touched = |write: usize| {
         let mut writes = history.writes.iter();
@@ -206,7 +205,7 @@ fn untouched(history: &History, writes: Vec<usize>) -> Option<usize> {
     writes.into_iter().find(|write| history.writes[*write].value.is_some() && !is_touched(*write))
 }
 
-/// The writes that a strict read by `r` must find.
+/// Returns the writes that a strict-quorum read of `r` replicas must observe.
 fn promised(plan: &SimulationPlan, history: &History, r: u32, asked_ms: u64) -> Vec<usize> {
     let n = history.table.n.min(plan.settings.nodes as u32);
     let strict = history.strict.iter();

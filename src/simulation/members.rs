@@ -1,7 +1,7 @@
-//! Nodes that join and leave, and checks whether data is where it belongs.
+//! Membership changes in the simulation, and checks for stability and convergence.
 //!
-//! Promises: a node that left or was removed is never started again, and does not count; a dead
-//! node that is to be removed is removed as soon as some node takes it for dead.
+//! Guarantees: a node that left or was removed is never restarted and is ignored by the checks. A
+//! permanently failed node is removed as soon as one member detects that it is down.
 
 use super::detection::End;
 use super::disk::{held_hints, set_of};
@@ -12,47 +12,47 @@ use crate::protocol::machine::{Machine, Upkeep};
 use crate::protocol::membership::{RemoveRefused, Status};
 use crate::protocol::merkle::Sum;
 
-/// After this time gossip would have told everybody that a node has left.
+/// Time after which gossip would have spread a node's departure to all members.
 const UNHEARD_MS: u64 = 30_000;
 
-/// A node's relation to the cluster.
+/// A node's membership state, as tracked by the simulator.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Standing {
     Member,
-    /// It was asked to leave, and hands over what it holds.
+    /// The node is being decommissioned and is handing off its data.
     Leaving,
-    /// It is dead, and to be removed.
+    /// The node has failed permanently but has not been removed yet.
     Condemned,
     Gone,
-    /// It runs on a copy of another node's disk, and is no member.
+    /// The node runs on a copy of another node's disk and is not a member.
     Twin,
 }
 
 impl World {
-    /// A further node joins.
+    /// Adds and starts a new node, and returns its index.
     pub fn join(&mut self) -> usize {
         let node = self.add();
         self.start(node);
         node
     }
 
-    /// The machine of a running node.
+    /// Returns a node's state machine, or `None` if the node is down.
     pub fn machine(&self, node: usize) -> Option<&Machine> {
         self.nodes[node].machine.as_ref()
     }
 
-    /// The members that were not asked to leave.
+    /// Returns the indices of the members that are not leaving or awaiting removal.
     pub fn members(&self) -> Vec<usize> {
         let standing = |node: &usize| self.nodes[*node].standing == Standing::Member;
         (0..self.nodes.len()).filter(standing).collect()
     }
 
-    /// Whether the node left or was removed.
+    /// Returns true if the node has left or was removed.
     pub fn is_gone(&self, node: usize) -> bool {
         self.nodes[node].standing == Standing::Gone
     }
 
-    /// Asks a node to leave; returns false if it refuses.
+    /// Starts decommissioning a node. Returns false if it is down or rejects the request.
     pub fn leave(&mut self, node: usize) -> bool {
         let now = self.now(node);
         let Some(machine) = &mut self.nodes[node].machine else {
@@ -66,7 +66,7 @@ impl World {
         result.is_ok()
     }
 
-    /// Kills a node for good. The first node that takes it for dead removes it.
+    /// Kills a node permanently. The first member that detects the failure removes it.
     pub fn condemn(&mut self, node: usize) {
         if self.is_up(node) {
             self.crash(node);
@@ -74,7 +74,8 @@ impl World {
         self.nodes[node].standing = Standing::Condemned;
     }
 
-    /// At a node's tick, goes on with members that leave or are to be removed.
+    /// Acts as the operator on each tick of `observer`: completes its decommissioning and removes
+    /// permanently failed nodes.
     pub(super) fn bury(&mut self, by: usize) {
         let status = self.nodes[by].machine.as_ref();
         let status = status.map(|machine| machine.membership().me().status);
@@ -82,8 +83,7 @@ impl World {
             self.nodes[by].standing = Standing::Gone;
         }
         if self.nodes[by].standing == Standing::Leaving && status == Some(Status::Up) {
-            // The node was killed before its decision was on disk, and before it answered the
-            // operator, so the operator asks again.
+            // The node crashed before persisting or acknowledging the leave request, so retry it.
             self.leave(by);
         }
         for node in 0..self.nodes.len() {
@@ -102,15 +102,15 @@ impl World {
             }
             let (result, effects) = machine.remove(now, id);
             self.carry_out(by, effects);
-            // A node may die before any member has heard of it.
+            // A node may fail before any member has learned that it joined.
             if result.is_ok() || result == Err(RemoveRefused::Unknown) && self.is_long_dead(node) {
                 self.nodes[node].standing = Standing::Gone;
             }
         }
     }
 
-    /// Whether a node died in the moment in which it left, and this one has long been waiting for it.
-    /// Its operator removes it then.
+    /// Returns true if `node` crashed right after leaving and `observer` never learned of the
+    /// departure. An operator would then remove it.
     fn has_left_unheard(&self, node: usize, by: usize) -> bool {
         let sim = &self.nodes[node];
         if sim.standing != Standing::Gone || !self.is_long_dead(node) {
@@ -126,7 +126,7 @@ impl World {
         self.nodes[node].end.is_some_and(is_long_ago)
     }
 
-    /// Sets the upkeep of every node.
+    /// Changes the anti-entropy and tombstone GC settings of every node.
     pub fn set_upkeep(&mut self, upkeep: Upkeep) {
         self.settings.upkeep = upkeep;
         for node in &mut self.nodes {
@@ -136,12 +136,13 @@ impl World {
         }
     }
 
-    /// Whether every member serves and sees every other, and no node is leaving.
+    /// Returns true if every member is ready and sees all others as up, and no membership change is
+    /// in progress.
     pub fn is_settled(&self) -> bool {
         self.unrest().is_none()
     }
 
-    /// Why the cluster is not settled.
+    /// Returns the reason why the cluster is not stable, or `None` if it is.
     pub fn unrest(&self) -> Option<String> {
         let members = self.members();
         for (node, sim) in self.nodes.iter().enumerate() {
@@ -197,7 +198,8 @@ impl World {
         None
     }
 
-    /// Whether a layout has all members, or as many as it has copies, and no other node.
+    /// Returns true if the layout contains only current members, and as many of them as its replica
+    /// slots allow.
     fn is_laid_out(&self, layout: &Layout) -> bool {
         let members: Vec<_> = self.members().iter().map(|it| self.node_id(*it)).collect();
         let copies = (layout.partitions() * layout.replicas()) as usize;
@@ -205,7 +207,7 @@ impl World {
         nodes.len() == members.len().min(copies) && nodes.iter().all(|it| members.contains(it))
     }
 
-    /// How many hints all members hold together.
+    /// Returns the total number of undelivered hints on all members.
     pub fn hints(&self) -> usize {
         let held = |&node: &usize| match held_hints(&self.nodes[node].disk.store) {
             Ok(count) => count as usize,
@@ -214,8 +216,8 @@ impl World {
         self.members().iter().map(held).sum()
     }
 
-    /// Why the replicas differ according to their trees; none when all trees are built and equal,
-    /// and no node has rows that do not belong there.
+    /// Returns the reason why the replicas have not converged, or `None` if all Merkle trees are
+    /// built and equal and no row is misplaced or corrupt.
     pub fn disagreement(&self) -> Option<String> {
         let members = self.members();
         let machines: Vec<(usize, &Machine)> =
@@ -258,7 +260,7 @@ impl World {
         None
     }
 
-    /// Makes an item's row unreadable on one node; returns false when there is none.
+    /// Corrupts an item's row on one node. Returns false if the row does not exist.
     pub fn damage(&mut self, node: usize, table: &str, key: &[u8]) -> bool {
         let Some((partition, key)) = self.place(table, key) else {
             return false;
@@ -266,15 +268,15 @@ impl World {
         self.nodes[node].disk.store.damage(partition, &key)
     }
 
-    /// Makes one of a node's rows unreadable, selected by `choice`; returns false when there is
-    /// none, or no other copy of it.
+    /// Corrupts the row of a node that `choice` selects. Returns false if the node has no rows or
+    /// that row has no identical replica.
     pub(super) fn damage_any(&mut self, node: usize, choice: u64) -> bool {
         let store = &self.nodes[node].disk.store;
         let rows = store.rows();
         let Some((partition, key, row)) = rows.get(choice as usize % rows.len().max(1)) else {
             return false;
         };
-        // If the only copy were lost, no promise could hold.
+        // Never corrupt the only replica, because no guarantee could survive that.
         let again = (0..self.nodes.len()).any(|other| {
             let copy = self.nodes[other].disk.store.row(*partition, key);
             other != node && copy.is_some_and(|copy| copy.set == row.set)
@@ -289,7 +291,7 @@ impl World {
         Some((partition, ItemKey::new(id, key, None)))
     }
 
-    /// Whether a node's store has a row of this item, readable or not.
+    /// Returns true if a node stores a row for the item, even a corrupt one.
     pub fn has_row(&self, node: usize, table: &str, key: &[u8]) -> bool {
         let Some((partition, key)) = self.place(table, key) else {
             return false;

@@ -1,58 +1,56 @@
-//! A model checker that tries every order of events: the third shell over the protocol.
+//! An exhaustive model checker for the eventual consistency protocol. It drives the same code as
+//! the server and the simulator.
 //!
-//! There is one item on three owners and one node that can stand in. Each state consists of four
-//! real stores ([`MemoryStore`]: `replica::apply`, sibling sets, contexts, hints), the real write
-//! machines under way ([`Put`]), the messages in the network, what clients hold, and a reaping.
-//! Each action is one thing that may happen next. `stateright` visits all states to which actions
-//! within some [`Bounds`] lead, and checks the invariants in each of them; a violation comes with
-//! the shortest way to it.
+//! The model has one item, three primaries and one fallback node. A state consists of four real
+//! stores ([`MemoryStore`]), the real write state machines in progress ([`QuorumWrite`]), the
+//! messages in flight, the clients' causal contexts and at most one tombstone GC vote. `stateright`
+//! explores every state reachable within the [`ModelBounds`], checks the invariants in each, and
+//! reports the shortest path to any violation.
 //!
-//! # What may happen
+//! # Actions
 //!
-//! - A client reads the state of any node, or writes or deletes there with its token or without
-//!   one, while any set of peers seems down to the coordinator.
-//! - A message arrives, in any order; arrives and its answer is lost; arrives and stays, to arrive
-//!   again; is lost and its sender is told; or stays so long that its sender gives up, or hedges.
-//! - A hint is delivered; its acknowledgement comes at any later time.
-//! - An owner sends its whole state to another (exchange, read repair).
-//! - A node restarts and forgets its writes under way, is wiped, or is restored from a copy that
-//!   was taken at any earlier time.
-//! - Siblings are folded in two steps, and anything may happen in between.
-//! - A tombstone is reaped, step by step, see `reaping.rs`.
-//! - A state that a majority holds expires, and is removed, see `expiring.rs`.
+//! - A client reads from any node, or writes or deletes with or without its causal context, while
+//!   the coordinator considers any set of peers down.
+//! - A message is delivered in any order, delivered with its acknowledgement lost, duplicated, lost
+//!   with an error to the sender, or delayed until the sender times out or hedges.
+//! - A hint is delivered, and acknowledged at any later time.
+//! - A primary sends its full state to another (anti-entropy or read repair).
+//! - A node restarts and loses its writes in progress, is wiped, or is rolled back to any earlier
+//!   backup.
+//! - Siblings are merged in two steps, which interleave with other actions.
+//! - A tombstone is collected, step by step (see `tombstone_gc`).
+//! - A state held by a majority expires and is removed (see `expiry`).
 //!
-//! # What must hold in every state
+//! # Invariants
 //!
-//! - Invariant 5: no dot is minted twice.
-//! - Invariant 1: an acknowledged write lives on some node, has ended, or was superseded by a live
-//!   one (with w = 2 and at most one crash that loses a disk).
-//! - Invariant 3: what an acknowledged or reaped write superseded lives nowhere, once the states of
-//!   all nodes are joined.
-//! - Invariant 2: nodes that heard of the same writes hold equal sets, and joining gives the same
-//!   result in every order; if an owner did not hear of a write of which nothing is under way any
-//!   more, a hint beside that write names the owner (while no node crashed: exchange must find what
-//!   a crash loses).
-//! - A context, a node's or a client's, covers exactly the writes of which its holder heard.
+//! - Unique dots (5): no dot is assigned twice.
+//! - Durability (1): an acknowledged write is stored on some node, has expired, or is superseded by
+//!   a surviving write. This assumes w = 2 and at most one lost disk.
+//! - No resurrection (3): the merge of all nodes' states has no write that an acknowledged or
+//!   garbage-collected write superseded.
+//! - Convergence (2): nodes that received the same writes have equal states, and merging is
+//!   order-independent. If a primary missed a completed write, a node with that write has a hint
+//!   for it. After a crash, this is left to anti-entropy.
+//! - Exact contexts: the causal context of a node or client covers exactly the writes that it has
+//!   observed.
 //!
-//! # To which depth
+//! # Search depth
 //!
-//! `tests.rs` names the bounds of each run: one to three writes, at most four messages in flight,
-//! one crash, one reap. Within them the search is complete, without a limit of depth (the longest
-//! shortest way to a state has 37 steps), and prints the number of states: some 100,000 in all.
-//! Longer runs end in `at_length`. With the same bounds, the search must find each deliberately
-//! [`Broken`] variant.
+//! The tests set the bounds: one to three writes, at most four messages in flight, one crash and
+//! one tombstone GC. Within them the search is complete, with no depth limit. It reaches a depth of
+//! 37 steps and about 100,000 states in total. Larger searches have names ending in `at_length`.
+//! With the same bounds, the search must detect every planted [`ModelBug`].
 //!
 //! # Not covered
 //!
-//! More than one item, more nodes, more writes than the bounds say; truncation (`max_actors`);
-//! operations of data types; reads of several replicas (a client here reads one, and so sees older
-//! states); gossip, layouts and membership; Merkle trees (an exchange sends the state, however the
-//! difference was found); time. Two assumptions replace time, and `tests.rs` shows that reaping is
-//! unsafe without either: no message outlives the wait before a reap, and no copy of a store from
-//! before a reap is restored.
+//! The model omits multiple items, more nodes, context truncation (`max_actors`), data type
+//! operations, quorum reads (clients read one replica and so see staler states), gossip, layouts,
+//! membership, Merkle trees and time. Two assumptions replace time: no message outlives the
+//! tombstone grace period, and no backup from before a tombstone GC is restored. The tests show
+//! that tombstone GC is unsafe without either.
 //!
 //! [`MemoryStore`]: crate::store::memory::MemoryStore
-//! [`Put`]: crate::protocol::put::Put
+//! [`QuorumWrite`]: crate::protocol::put::QuorumWrite
 
 mod actions;
 mod expiring;
@@ -77,105 +75,104 @@ pub(super) fn depth_covering(actions: usize) -> usize {
     actions + 2
 }
 
-/// How much may happen in a run. All runs have w = 2 of 3.
+/// Limits on the model checker's state space. All models use n = 3 and w = 2.
 #[derive(Clone, Debug)]
 pub struct Bounds {
-    /// How many writes clients make.
+    /// Total number of client writes.
     pub writes: u32,
-    /// How many writes may be on their way from coordinators at once.
+    /// Maximum number of writes being replicated concurrently.
     pub puts: usize,
-    /// How many clients hold a token, and go on with that of their own writes.
+    /// Number of clients that keep a causal context across their writes.
     pub sessions: usize,
-    /// Whether these clients also read, from any node at any time.
+    /// Whether session clients also read, from any node at any time.
     pub reads: bool,
-    /// Whether there is one more client, which writes without a token.
+    /// Whether an additional client writes without a causal context.
     pub blind: bool,
-    /// The nodes that coordinate.
+    /// Nodes that may coordinate writes.
     pub coordinators: &'static [usize],
-    /// The sets of peers that may seem down to a coordinator.
+    /// Sets of peers that a coordinator may consider down.
     pub down: &'static [&'static [usize]],
-    /// How many messages the network holds at most.
+    /// Maximum number of messages in flight.
     pub in_flight: usize,
-    /// How many messages arrive a second time.
+    /// Maximum number of duplicated messages.
     pub repeats: u32,
-    /// How many messages are lost. Any message may also stay under way for ever.
+    /// Maximum number of lost messages. Any message may also be delayed indefinitely.
     pub losses: u32,
-    /// Whether the answer to a write that arrived may be lost.
+    /// Whether a replica's acknowledgement may be lost.
     pub lost_acks: bool,
-    /// Whether coordinators give up.
+    /// Whether coordinators may time out.
     pub give_ups: bool,
-    /// Whether coordinators hedge.
+    /// Whether coordinators may send hedged writes.
     pub hedges: bool,
-    /// How many whole states owners send one another.
+    /// Maximum number of full-state transfers between primaries.
     pub exchanges: u32,
-    /// How many nodes restart, lose their disk or get an old one.
+    /// Maximum number of node crashes.
     pub crashes: u32,
-    /// The possible kinds of crashes.
+    /// The kinds of crash to explore.
     pub crash_kinds: &'static [Crash],
-    /// How many tombstones are reaped.
+    /// Maximum number of tombstone GC proposals.
     pub reaps: u32,
-    /// The orders in which members are asked whether they agree. Consecutive answers commute, so
-    /// few orders show as much as all.
+    /// Orders in which members vote on tombstone GC. Consecutive votes commute, so a few orders
+    /// cover all cases.
     pub reap_orders: &'static [[usize; NODES]],
-    /// How many times a state that a majority holds expires.
+    /// Maximum number of times that the item expires.
     pub ends: u32,
-    /// Whether writes that would make siblings are folded first.
+    /// Whether the coordinator merges siblings before storing a write.
     pub folds: bool,
 }
 
-/// What may happen to a node.
+/// The effect of a crash on a node's store.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Crash {
-    /// It comes back with its store.
+    /// The node restarts with its store intact.
     Restart,
-    /// It comes back with an empty store.
+    /// The node restarts with an empty store.
     Wipe,
-    /// It comes back with an old copy of its store.
+    /// The node restarts from an old backup of its store.
     Restore,
 }
 
-/// A rule of the protocol that is left out on purpose.
+/// A planted bug that disables one rule of the protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Broken {
-    /// None: the protocol as it is.
+    /// The unmodified protocol.
     Nothing,
-    /// A node that holds nothing of an item always mints under the same epoch.
+    /// A node that has no row for an item always creates dots in the same epoch.
     ReusedEpoch,
-    /// The same, but only for a wiped node.
+    /// A wiped node reuses the dot epochs that it used before the wipe.
     WipedNodeGoesOn,
-    /// A restored store keeps its incarnation.
+    /// A store restored from a backup keeps its old incarnation.
     RestoredNodeGoesOn,
-    /// The context of a delta covers everything up to its highest counter.
+    /// A delta's causal context covers all counters up to its highest, including gaps.
     VectorCoversCloud,
-    /// The token of a write covers all siblings at the coordinator.
+    /// The context returned for a write covers siblings that the client has not seen.
     TokenCoversUnseen,
-    /// A delta supersedes everything that its receiver holds.
+    /// A delta supersedes all versions on the receiver, including concurrent ones.
     SyncDropsUnseen,
-    /// A hint is forgotten when it is sent.
+    /// A hint is deleted when it is sent instead of when it is acknowledged.
     HintDroppedBeforeAck,
-    /// An acknowledgement deletes the hint for its sender, whatever was stored for that node since
-    /// the hint was sent.
+    /// An acknowledgement deletes the target's hint even if newer writes have renewed it.
     HintDroppedByTarget,
-    /// A coordinator that notes a hint afterwards does not store the write again, although it may
-    /// have handed it over and forgotten it.
+    /// A coordinator adds a late hint without storing the write again, although it may have handed
+    /// off and deleted the row.
     HintWithoutWrite,
-    /// A tombstone is dropped without a vote.
+    /// A tombstone is collected without a vote.
     ReapByTimeAlone,
-    /// Only the owners are asked, and only for their states.
+    /// The tombstone GC vote compares only the primaries' states and ignores hints.
     ReapIgnoresHints,
-    /// Hints are not checked again when all writes under way are over.
+    /// The tombstone GC vote does not check hints again after in-flight writes have finished.
     ReapInOneRound,
-    /// Messages from before the votes may still be under way.
+    /// Tombstone GC does not wait for messages sent before the vote.
     ReapAmongLateMessages,
-    /// A node that gets the order to drop a tombstone drops whatever it holds.
+    /// A node executes a tombstone GC command without checking that its row is unchanged.
     ReapUncompared,
-    /// A store may be restored to a state before a reap.
+    /// A store may be restored from a backup taken before a tombstone GC.
     RestorePastReap,
-    /// The removal of expired versions covers writes of which the removing node has not heard.
+    /// Removing expired versions also supersedes writes that the removing node has not seen.
     RemovalCoversUnseen,
 }
 
-/// The protocol, whole or broken, within bounds.
+/// The replication protocol with search bounds and an optional planted bug.
 #[derive(Clone, Debug)]
 pub struct Model {
     pub bounds: Bounds,
@@ -233,8 +230,8 @@ pub const COVERS_WHAT_WAS_SEEN: &str = "a context covers what was heard of and n
 pub const NOBODY_FORGOTTEN: &str = "each primary has a write or is named by a hint beside it";
 pub const A_REAP: &str = "some primary forgets a tombstone";
 
-/// The results of the invariants for a state. They are computed together, because they use the same
-/// joins.
+/// Results of the invariant checks for one state, computed together because they share the merged
+/// state.
 #[derive(Clone, Debug)]
 pub struct Verdict {
     nothing_lost: bool,
@@ -258,7 +255,7 @@ impl State {
         let came_back = |place: usize| lives[place] && self.ghost.is_over(place);
         let same = |one: &Node| {
             let mut others = self.nodes.iter();
-            // An expiry is no write: some nodes have heard of it, others have not.
+            // Expiry is not tracked as a write, so nodes with the same writes can differ after one.
             let has_ended = writes.iter().any(|write| write.ended);
             has_ended
                 || others.all(|other| one.known != other.known || one.held.hash == other.held.hash)
@@ -279,13 +276,13 @@ impl State {
         }
     }
 
-    /// The join of these nodes' states, in this order.
+    /// Merges the states of the given nodes, in order.
     fn joined(&self, nodes: impl Iterator<Item = usize>) -> SiblingSet {
         let mut joined = SiblingSet::new();
         let mut last = None;
         for node in nodes {
             let held = &self.nodes[node].held;
-            // A state equal to the last one adds nothing.
+            // Skip a state that equals the previous one, since merging is idempotent.
             if last.replace(held.hash) != Some(held.hash) {
                 joined.sync(&held.set);
             }
@@ -293,7 +290,8 @@ impl State {
         joined
     }
 
-    /// Whether each owner has the write, or a hint or something under way will bring it there.
+    /// Returns true if every primary has the write, or will get it from a hint or from replication
+    /// in progress.
     fn is_spread(&self, write: usize) -> bool {
         let reaping = self.ghost.writes.iter().any(|write| write.reaped);
         let under_way = self.puts.iter().any(|put| put.carries.has(write));

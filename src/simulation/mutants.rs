@@ -1,9 +1,9 @@
-//! Tests that the simulator finds faults: some seed finds every deliberately broken variant of the
-//! protocol, and the same run succeeds without it.
+//! Mutation tests for the simulator: some seed must detect each planted bug, and the same seed must
+//! pass without it.
 //!
-//! To add a variant: a line in [`sabotage`](crate::protocol::sabotage), the place that checks for
-//! it, and a line here. That line says under which faults, on how many nodes, in runs of how many
-//! milliseconds and within how many runs it must be found.
+//! To add a bug, declare it in the [`protocol crate`](crate::protocol::planted_bugs), check for it
+//! where it takes effect, and add an entry here. An entry gives the faults, the node count, the run
+//! duration in milliseconds and the maximum number of seeds.
 
 use super::explore::{Played, play};
 use super::faults::FaultSet;
@@ -41,14 +41,14 @@ macro_rules! mutants {
     };
 }
 
-// Faults in exchange itself, and in everything that depends on its trees.
+// Bugs in anti-entropy, and in mechanisms that depend on its Merkle trees.
 mutants! {
     HECTIC_UPKEEP:
     reaping_by_time: ReapedByTime, "partition,kill", 4, 12_000, 48;
     an_exchange_one_way: ExchangeOneWay, "kill,loss", 3, 3_000, 12;
 }
 
-// Exchange would repair much of these before a check finds them.
+// Disable anti-entropy, which would mask many of these bugs.
 mutants! {
     NO_UPKEEP:
     a_reused_epoch: EpochReused, "wipe", 3, 3_000, 12;
@@ -80,7 +80,7 @@ mutants! {
     a_forward_tried_again_blindly: ForwardRetriedBlindly, "kill,slow-node", 6, 3_000, 24;
 }
 
-/// A write that a client repeats would become a second one.
+/// Without idempotency keys, a retried write would be applied twice.
 #[test]
 #[ignore = "full tier"]
 fn a_key_that_nobody_remembers() {
@@ -88,7 +88,7 @@ fn a_key_that_nobody_remembers() {
     is_found(Variant::KeysForgotten, plan, 4);
 }
 
-/// A write that a client repeats late would bring back what has replaced it.
+/// If evicted idempotency keys were lost, a late retry would resurrect a superseded write.
 #[test]
 #[ignore = "full tier"]
 fn a_key_that_is_forgotten_when_others_came() {
@@ -96,7 +96,7 @@ fn a_key_that_is_forgotten_when_others_came() {
     is_found(Variant::OlderKeysForgotten, plan, 12);
 }
 
-/// An operation that two nodes carried out would count twice.
+/// Without operation ids, a CRDT operation executed by two nodes would be counted twice.
 #[test]
 #[ignore = "full tier"]
 fn an_operation_that_modules_do_not_know_again() {
@@ -104,7 +104,7 @@ fn an_operation_that_modules_do_not_know_again() {
     is_found(Variant::OperationsUnnamed, plan, 8);
 }
 
-/// The groups' own simulator finds the other variants of strict tables.
+/// The remaining strict table bugs are covered by the Raft group simulator.
 #[test]
 #[ignore = "full tier"]
 fn strict_groups_that_are_broken() {
@@ -125,7 +125,7 @@ fn strict_groups_that_are_broken() {
     }
 }
 
-/// The loss of uncommitted changes does not reveal a row that is written in two halves.
+/// Crashes that only lose uncommitted writes cannot expose a row written in two commits.
 #[test]
 #[ignore = "full tier"]
 fn only_torn_writes_show_a_row_in_two_batches() {
@@ -157,7 +157,7 @@ fn a_removal_that_covers_what_it_did_not_see() {
     is_found(Variant::RemovalCoversUnseen, plan, 48);
 }
 
-/// In random runs, two owners seldom differ by so much, so this test arranges it.
+/// Uses a scripted scenario, because primaries rarely diverge enough in random runs.
 #[test]
 #[ignore = "full tier"]
 fn a_page_that_believes_one_owner_too_far() {
@@ -205,7 +205,8 @@ fn a_feed_that_starts_over() {
     is_found(Variant::FeedStartsOver, plan, 8);
 }
 
-/// Late requests need a pace at which networks are cut and processes are paused for seconds.
+/// Returns a plan whose network stalls and pauses last for seconds, long enough for requests to
+/// outlive their deadlines.
 fn slow_plan(faults: &str) -> SimulationPlan {
     SimulationPlan {
         faults: faults.parse().expect("names of faults"),
@@ -226,7 +227,7 @@ fn a_standstill_that_nobody_notices() {
     is_found(Variant::StandstillUnnoticed, slow_plan("pause"), 24);
 }
 
-/// This test arranges two writes at one moment, of which the later one ends first.
+/// Uses a scripted scenario with two concurrent writes, of which the later one expires first.
 #[test]
 #[ignore = "full tier"]
 fn an_end_of_which_nobody_hears() {

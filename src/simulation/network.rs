@@ -1,24 +1,23 @@
-//! The simulated network: how long messages take, and which of them arrive.
+//! Link state of the simulated network.
 //!
-//! Promises: links differ by direction; several faults may affect one link, and it carries messages
-//! again when the last of them ends; a clogged link keeps its messages and releases them in their
-//! order when it is freed; a cut link loses them. The world's dice decide whether and when a
-//! message arrives.
+//! Links are directional. A cut link drops messages. A clogged link queues them and releases them
+//! in order. If several faults affect a link, it recovers when the last one ends. Random delay and
+//! loss come from the simulation's random number generator.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::protocol::id::NodeId;
 
-/// A message on its way.
+/// An encoded message in flight.
 #[derive(Clone, Debug)]
 pub(super) struct Frame {
     pub from: usize,
     pub sender: NodeId,
     pub to: usize,
-    /// The life of the receiver in which the connection was made: a process that starts again gets
-    /// nothing that was sent to the one before it.
+    /// The receiver's incarnation at send time. The message is dropped if the receiver has
+    /// restarted since.
     pub life: u64,
-    /// The format version that both ends speak.
+    /// The negotiated wire format version.
     pub version: u32,
     pub sent_ms: u64,
     pub bytes: Vec<u8>,
@@ -27,17 +26,17 @@ pub(super) struct Frame {
 /// The state of the links between nodes.
 #[derive(Debug, Default)]
 pub(super) struct Network {
-    /// The links that lose everything, and how many faults cut each.
+    /// Links that drop all messages, with the number of active faults on each.
     cuts: BTreeMap<(usize, usize), u32>,
-    /// The links that hold everything back, how many faults clog each, and the messages that wait.
+    /// Links that queue all messages instead of delivering them.
     clogs: BTreeMap<(usize, usize), Clog>,
-    /// The nodes with another secret than the others.
+    /// Nodes configured with the wrong cluster secret.
     pub strangers: BTreeSet<usize>,
-    /// Added to the loss of the settings during a fault, in percent.
+    /// Additional message loss during a fault, in percent.
     pub extra_loss: u64,
-    /// Added to the duplication of the settings, in percent.
+    /// Additional message duplication during a fault, in percent.
     pub extra_duplication: u64,
-    /// During a fault, delays are drawn from 1 to this.
+    /// Overrides the maximum message delay during a fault.
     pub delay_max_ms: Option<u64>,
 }
 
@@ -47,7 +46,7 @@ struct Clog {
     waiting: Vec<Frame>,
 }
 
-/// What happens to a message.
+/// Whether a link delivers, queues or drops a message.
 pub(super) enum Fate {
     Goes(Frame),
     Kept,
@@ -68,7 +67,7 @@ impl Network {
         }
     }
 
-    /// Whether the two nodes refuse each other.
+    /// Returns true if peer authentication between the two nodes fails.
     pub fn refuses(&self, from: usize, to: usize) -> bool {
         self.strangers.contains(&from) != self.strangers.contains(&to)
     }
@@ -82,8 +81,7 @@ impl Network {
         self.clogs.entry((from, to)).or_default().holders += 1;
     }
 
-    /// Frees a link from one of its faults. If that was the last one, returns the messages that
-    /// waited.
+    /// Ends one clog fault on a link. If it was the last, returns the queued messages.
     pub fn free(&mut self, from: usize, to: usize) -> Vec<Frame> {
         if let Some(clog) = self.clogs.get_mut(&(from, to)) {
             clog.holders -= 1;
@@ -96,7 +94,7 @@ impl Network {
         Vec::new()
     }
 
-    /// Whether nothing arrives from the first node at the other at the moment.
+    /// Returns true if the directed link is cut or clogged.
     pub fn is_broken(&self, from: usize, to: usize) -> bool {
         self.cuts.contains_key(&(from, to)) || self.clogs.contains_key(&(from, to))
     }

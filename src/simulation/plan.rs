@@ -1,53 +1,52 @@
-//! The plan of a simulator run: how many nodes, how fast, for how long, with which faults.
+//! Parameters of a simulation run: cluster size, workload, duration and faults.
 
 use super::disk::Durability;
 use super::faults::{FaultKind, FaultSet};
 use super::{CALM_UPKEEP, NO_UPKEEP, Settings};
 use crate::clock::Dice;
 
-/// How many replicas must have acknowledged a write for it to survive the loss
-/// of one disk.
+/// Number of acknowledgements that a write needs to survive the loss of one disk.
 pub(super) const SURVIVES_A_DISK: u32 = 2;
 
-/// How fast a cluster and its clients are.
+/// Rate of gossip, client operations and faults in a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Tempo {
-    /// Gossip five times a second, hundreds of operations a second, a fault every
-    /// few dozen milliseconds: much happens in little time.
+    /// Stress timing: five gossip rounds and hundreds of operations per second, and a fault every
+    /// few dozen milliseconds.
     Hectic,
-    /// Gossip once a second, some operations a second, a fault every few
-    /// seconds: as in production, so that detectors and back-offs matter.
+    /// Production-like timing, which exercises failure detection and backoff: one gossip round and
+    /// a few operations per second, and a fault every few seconds.
     Calm,
 }
 
-/// How a run goes.
+/// The cluster settings, workload and faults of a simulation run.
 #[derive(Clone, Copy, Debug)]
 pub struct SimulationPlan {
     pub settings: Settings,
     pub tempo: Tempo,
     pub clients: usize,
-    /// How long clients and faults are active.
+    /// Simulated time during which clients and faults are active.
     pub lasts_ms: u64,
     pub faults: FaultSet,
-    /// Whether clients send some writes twice, through two nodes, with one key.
+    /// Whether clients send some writes through two nodes with the same idempotency key.
     pub sends_again: bool,
-    /// Whether clients repeat all writes after many others.
+    /// Whether clients retry every write after many other writes.
     pub sends_late: bool,
-    /// Whether a client lists a table without a pause.
+    /// Whether a client scans a table continuously.
     pub lists: bool,
-    /// Whether the values that clients write end.
+    /// Whether clients write values with a TTL.
     pub expires: bool,
-    /// Whether a client follows the changes of a table.
+    /// Whether a client consumes a table's change feed.
     pub follows: bool,
-    /// Whether a client makes backups without a pause, the last of which is restored.
+    /// Whether a client takes backups continuously and restores the last one.
     pub backs_up: bool,
-    /// Whether the cluster has a strict table, too.
+    /// Whether the cluster also has a strict table.
     pub strict: bool,
-    /// Whether the events of each item are kept.
+    /// Whether to record a per-item event trace.
     pub story: bool,
 }
 
-/// The faults that may destroy what a disk holds.
+/// Faults that can destroy data on a disk.
 pub const DESTRUCTIVE: [FaultKind; 8] = [
     FaultKind::Twin,
     FaultKind::Snapshot,
@@ -61,8 +60,8 @@ pub const DESTRUCTIVE: [FaultKind; 8] = [
 /// The faults after which a Raft member may have lost votes and log entries without detecting it.
 /// Strict tables are not linearizable then, so these faults switch that check off.
 pub const AMNESIC: [FaultKind; 3] = [FaultKind::LyingDisk, FaultKind::OldCopy, FaultKind::Twin];
-/// Faults after which hints alone need not bring every replica up to date: the memory of a process
-/// was lost, or a hint could not be written.
+/// Faults after which hinted handoff alone may not repair every replica, because in-memory state or
+/// a hint can be lost.
 pub(super) const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
     FaultKind::Twin,
     FaultKind::WrongName,
@@ -83,28 +82,28 @@ pub(super) const HINTS_ARE_LOST_BY: [FaultKind; 16] = [
 ];
 /// One in this many seeds has faults that destroy data.
 const DESTRUCTIVE_SEEDS: u64 = 3;
-/// Of this many destructive seeds, one mixes [`AMNESIC`] faults with other destructive ones, and one
-/// has a single amnesic kind alone. The rest have none, and so keep the linearizability check while
-/// disks are wiped, corrupted, restored from snapshots and removed.
+/// Of this many seeds with data loss, one combines [`SILENT_ROLLBACK_FAULTS`] with other data loss
+/// faults, and one has a single silent rollback fault. The rest have none, so they still check
+/// linearizability while disks are wiped, corrupted, restored from snapshots and removed.
 const AMNESIC_CYCLE: u64 = 8;
 /// One in this many non-destructive seeds runs without anti-entropy and without faults that lose
 /// hints. Random fault sets almost never allow the hinted handoff check.
 const HINTS_ONLY_SEEDS: u64 = 12;
-/// In one of this many seeds, clients repeat writes after many others.
+/// One in this many seeds retries writes after a long delay.
 const LATE_SEEDS: u64 = 4;
-/// In one of this many seeds, a client lists a table.
+/// One in this many seeds runs table scans.
 const LISTING_SEEDS: u64 = 3;
-/// In one of this many seeds, the values that clients write end.
+/// One in this many seeds writes values with a TTL.
 const EXPIRING_SEEDS: u64 = 3;
-/// In one of this many seeds, a client follows a table's changes.
+/// One in this many seeds runs a change feed consumer.
 const FOLLOWING_SEEDS: u64 = 3;
-/// In two of this many seeds, the cluster has a strict table.
+/// Two in this many seeds have a strict table.
 const STRICT_SEEDS: u64 = 5;
-/// In one of this many seeds, a node has a wrong secret at times.
+/// One in this many seeds injects a wrong cluster secret.
 const STRANGE_SEEDS: u64 = 4;
 
 impl SimulationPlan {
-    /// The plan for this tempo, without faults.
+    /// Creates a fault-free plan with the defaults for `tempo`.
     pub fn new(tempo: Tempo, nodes: usize) -> Self {
         let settings = match tempo {
             Tempo::Hectic => Settings { nodes, ..Settings::default() },
@@ -139,21 +138,21 @@ impl SimulationPlan {
         }
     }
 
-    /// Clients send some writes twice. Nodes of 0.1 would count them as two writes.
+    /// Makes clients send some writes twice. Disables version 0.1 nodes, which do not deduplicate.
     pub fn sending_again(mut self) -> Self {
         self.sends_again = true;
         self.settings.mixes_releases = false;
         self
     }
 
-    /// Clients repeat all writes after many others.
+    /// Makes clients retry every write after many other writes.
     pub fn sending_late(mut self) -> Self {
         self.sends_late = true;
         self.sending_again()
     }
 
-    /// A client lists a table, which has many items in each of few partitions. Nodes of 0.1 could
-    /// not answer it.
+    /// Adds a scanning client and uses only two partitions, so that each has many items. Disables
+    /// version 0.1 nodes, which do not support scans.
     pub fn listing(mut self) -> Self {
         self.lists = true;
         self.settings.partitions = 2;
@@ -161,8 +160,8 @@ impl SimulationPlan {
         self
     }
 
-    /// The values that clients write end, soon, late or never, and one clock may be wrong. Nodes of
-    /// 0.1 would ignore the ends.
+    /// Gives writes random TTLs and allows only one wrong clock. Disables version 0.1 nodes, which
+    /// ignore TTLs.
     pub fn expiring(mut self) -> Self {
         self.expires = true;
         self.settings.wrong_clocks = 1;
@@ -170,7 +169,7 @@ impl SimulationPlan {
         self
     }
 
-    /// A client follows the changes of a table. Nodes of 0.1 keep none.
+    /// Adds a change feed consumer. Disables version 0.1 nodes, which have no change log.
     pub fn following(mut self) -> Self {
         self.follows = true;
         self.settings.follows = true;
@@ -178,16 +177,16 @@ impl SimulationPlan {
         self
     }
 
-    /// The cluster has a strict table, too. Nodes of 0.1 cannot take part.
+    /// Adds a strict table. Disables version 0.1 nodes, which do not support strict tables.
     pub fn with_strict(mut self) -> Self {
         self.strict = true;
         self.settings.mixes_releases = false;
         self
     }
 
-    /// The plan that a seed determines: how many nodes, and which kinds of faults. Half of the
-    /// kinds at a time find what all of them together would hide (swarm testing, Groce et al.,
-    /// ISSTA 2012).
+    /// Derives the cluster size, workload and fault kinds from a seed. Enabling a random half of
+    /// the faults finds bugs that enabling all would mask (swarm testing, Groce et al., ISSTA
+    /// 2012).
     pub fn of_seed(seed: u64, tempo: Tempo) -> Self {
         let mut dice = Dice::from_seed(seed ^ 0x706c_616e_706c_616e);
         let mut plan = SimulationPlan::new(tempo, 3 + (dice.next_u64() % 4) as usize);
@@ -223,7 +222,8 @@ impl SimulationPlan {
             }
         }
         if plan.expires {
-            // The first node has the wrong clock, and nobody corrects it in a cluster of its own.
+            // Node 0 has the wrong clock, and no peer could correct it if it bootstrapped a cluster
+            // alone.
             plan.faults = plan.faults.without(FaultKind::Founding);
         }
         if destroys && dice.next_u64().is_multiple_of(2) {
@@ -257,21 +257,22 @@ impl SimulationPlan {
             self.settings.upkeep = usual.settings.upkeep;
         }
         if faults.has_any(&[FaultKind::OldCopy, FaultKind::LyingDisk, FaultKind::Snapshot]) {
-            // A disk that is restored to a state before a reap brings back what was reaped, if its
-            // node cannot reach a member that knows of it; docs/guarantees.md says so.
+            // Rolling a disk back past a tombstone GC resurrects deleted items if no reachable peer
+            // can detect the rollback. `docs/guarantees.md` documents this limit.
             self.settings.upkeep.reap_after_ms = NO_UPKEEP.reap_after_ms;
         }
         self
     }
 
-    /// Whether a disk may lose acknowledged writes.
+    /// Returns true if the plan's faults can make a disk lose acknowledged writes.
     pub fn destroys(&self) -> bool {
         let loses = self.settings.durability == Durability::Os;
         self.faults.has_any(&DESTRUCTIVE) || (loses && self.faults.has(FaultKind::PowerLoss))
     }
 
-    /// Whether the promises of strict quorums hold under these faults for a write that this many
-    /// nodes acknowledged. A node whose disk was wiped does not count before it is filled again.
+    /// Returns true if, under the plan's faults, strict-quorum reads must observe a write that `w`
+    /// nodes acknowledged. Wipes are tolerated, because a wiped node does not count towards quorums
+    /// until it is rebuilt.
     pub fn promises_reads(&self, w: u32) -> bool {
         let others = [
             FaultKind::LyingDisk,

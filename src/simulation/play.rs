@@ -1,4 +1,4 @@
-//! Plays events: carries out the effects of nodes, and notes what the checks need.
+//! Dispatches simulation events to nodes and executes the effects that they return.
 
 use super::network::{Fate, Frame};
 use super::{Event, World};
@@ -8,18 +8,18 @@ use crate::protocol::id::NodeId;
 use crate::protocol::message::Message;
 use crate::store::Store;
 
-/// How long a message takes at most, however slow everything is: after the faults are over, no
-/// message is on its way for longer than a run waits.
+/// Upper bound on message delay, including all slowdowns, so that no message outlives the wait at
+/// the end of a run.
 const DELAY_MAX_MS: u64 = 1_900;
-/// How long after it was sent a message may be repeated.
+/// Maximum additional delay of a duplicated message.
 const REPEATED_WITHIN_MS: u64 = 50;
 
-/// When and how a process ends.
+/// A crash that happens after a node has processed a given number of events.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Doom {
     pub after_events: u64,
     pub silent: bool,
-    /// Whether its store is being written at that moment.
+    /// Whether the crash commits only part of the store's queued writes.
     pub torn: bool,
 }
 
@@ -142,8 +142,8 @@ impl World {
         self.step(frame.to, Input::Peer { from, message });
     }
 
-    /// Gives a node one input. If the end of its process is due, the process ends before all
-    /// effects of the input are carried out.
+    /// Feeds one input to a node's state machine. If a scheduled crash is due, executes only a
+    /// random prefix of the effects and then crashes the node.
     pub(super) fn step(&mut self, node: usize, input: Input) {
         let now = self.now(node);
         let Some(machine) = &mut self.nodes[node].machine else {
@@ -209,9 +209,9 @@ impl World {
                     assert!(!twice, "changes were told twice");
                 }
                 Effect::Strict { request, response } => self.tell_strict(node, request, *response),
-                // No client asks for sums here.
+                // Simulated clients never request partition checksums.
                 Effect::Sums { .. } => {}
-                // There are no limits here.
+                // The simulation has no rate limits.
                 Effect::UsedElsewhere { .. } => {}
                 Effect::ForgetModule { .. }
                 | Effect::CatalogChanged
@@ -232,7 +232,7 @@ impl World {
             let end = self.nodes[target].end;
             let silent = !self.is_up(target) && end.is_some_and(|end| end.silent);
             if !silent && !is_cut {
-                // The connection is refused.
+                // Simulate "connection refused".
                 let life = self.nodes[from].life;
                 let message = Box::new(message);
                 self.plan(
@@ -282,14 +282,14 @@ impl World {
         }
     }
 
-    /// Sends the messages that a clogged link kept, in their order.
+    /// Delivers the messages that a clogged link had queued, in order.
     pub(super) fn release(&mut self, frames: Vec<Frame>) {
         for frame in frames {
             self.plan(1, Event::Deliver(frame));
         }
     }
 
-    /// The operating system tells every process with a connection to a killed one.
+    /// Notifies every reachable peer of a killed process, as TCP resets would.
     pub(super) fn break_connections(&mut self, gone: usize) {
         let peer = self.nodes[gone].identity.node;
         for node in 0..self.nodes.len() {

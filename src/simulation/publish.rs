@@ -1,8 +1,7 @@
-//! Operators that change the catalog of a simulated cluster, and the disks on which its nodes keep
-//! modules.
+//! Simulates catalog changes by operators and the distribution of modules.
 //!
-//! Promises: a module is on a node's disk some time after its bytes arrived, and stays there until
-//! the disk is wiped; its bytes are its digest, because native modules need none.
+//! A received module is persisted after a delay and stays on disk until a wipe. Native modules have
+//! no code, so a module's digest serves as its contents.
 
 use bytes::Bytes;
 
@@ -16,12 +15,11 @@ use crate::reconcile::native::COUNTER;
 #[cfg(test)]
 mod tests;
 
-/// How long a node takes at most to store a module, in milliseconds, including the time to compile
-/// it.
+/// Maximum time that a node takes to compile and store a module.
 const KEEP_MAX_MS: u64 = 40;
 
 impl World {
-    /// An operator asks a node for a change. A node that is down does not answer.
+    /// Submits a catalog change to a node. If the node is down, there is no response.
     pub fn publish(&mut self, node: usize, change: CatalogChange, timeout_ms: u64) -> RequestId {
         self.next_request += 1;
         let request = RequestId(self.next_request);
@@ -35,7 +33,7 @@ impl World {
         request
     }
 
-    /// A starting node reports the modules on its disk.
+    /// Reports the modules on disk to the state machine of a starting node.
     pub(super) fn show_shelf(&mut self, node: usize) {
         let digests = vec![COUNTER];
         self.step(node, Input::ModulesCountOnce { digests });
@@ -51,14 +49,14 @@ impl World {
         self.step(node, Input::ModulesHeld { digests });
     }
 
-    /// The bytes of a module arrived.
+    /// Persists a received module after a random delay.
     pub(super) fn plan_keeping(&mut self, node: usize, digest: Digest) {
         let life = self.nodes[node].life;
         let in_ms = (1 + self.below(KEEP_MAX_MS)) * self.slowness(node);
         self.plan(in_ms, Event::Kept { node, life, digest });
     }
 
-    /// A node that does not have the module does not answer.
+    /// Sends a module to a peer that requested it. Does nothing if this node does not have it.
     pub(super) fn serve_module(
         &mut self,
         node: usize,

@@ -1,6 +1,5 @@
-//! Scenarios of repair: exchange alone, damage, wiped disks, nodes that join and leave, and
-//! deletions that are forgotten. Each scenario says what it does to a quiet cluster, and what the
-//! result must be.
+//! Scripted repair tests in an otherwise fault-free cluster: anti-entropy, corruption, wiped disks,
+//! membership changes and tombstone GC.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +17,9 @@ use crate::protocol::replica::Mutation;
 use crate::protocol::sabotage::{self, Variant};
 use crate::protocol::siblings::{SiblingSet, Version};
 
-/// How long anything may take.
+/// Timeout for every wait in these tests, in simulated time.
 const PATIENCE_MS: u64 = 120_000;
-/// Nothing is forgotten.
+/// Fast anti-entropy with tombstone GC disabled.
 const KEEPS_ALL: Upkeep = Upkeep {
     reap_after_ms: 1 << 40,
     background_percent: DEFAULT_BACKGROUND_PERCENT,
@@ -71,7 +70,7 @@ fn values(set: &SiblingSet) -> Vec<String> {
         .collect()
 }
 
-/// Waits until the trees agree and every row is where it belongs.
+/// Runs until the Merkle trees match, all hints are delivered and no row is misplaced.
 fn agree(world: &mut World) {
     let agreed = world.run_until(PATIENCE_MS, |world| {
         world.is_settled() && world.hints() == 0 && world.disagreement().is_none()
@@ -80,7 +79,7 @@ fn agree(world: &mut World) {
     assert!(agreed, "settled: {}, hints: {}, {why:?}", world.is_settled(), world.hints());
 }
 
-/// Checks that every owner holds these values, and all other nodes nothing.
+/// Asserts that each expected value is on all its primaries and on no other node.
 fn check_holds(world: &World, expected: &BTreeMap<usize, String>) {
     for (number, value) in expected {
         let key = key(*number);
@@ -107,7 +106,7 @@ fn fill(world: &mut World, items: usize) -> BTreeMap<usize, String> {
     expected
 }
 
-/// A version that no client wrote: it appears on a disk.
+/// Returns a version that no client wrote, for inserting directly into a store.
 fn strange(counter: u64) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(77), epoch: Epoch(7) }, counter };
     let version = Version {
@@ -120,7 +119,7 @@ fn strange(counter: u64) -> SiblingSet {
     SiblingSet::delta(&Context::new(), dot, version)
 }
 
-/// Changes a node's disk directly: no hint, no tree and no read notices.
+/// Inserts or deletes a row directly in a node's store, bypassing hints and Merkle trees.
 fn tamper(world: &mut World, node: usize, table: &str, name: &[u8], present: bool) {
     let (partition, item) = world.place(table, name).expect("a table and a ring");
     let before = world.stored(node, table, name);
@@ -142,14 +141,14 @@ fn exchange_alone_makes_replicas_alike() {
     let mut world = world(1, 3, KEEPS_ALL);
     let expected = fill(&mut world, 40);
     agree(&mut world);
-    // Each node loses some rows and gains others, and no client asks for any.
+    // Each node loses some rows and gains others. There are no reads, so read repair cannot help.
     for number in 0..12 {
         tamper(&mut world, number % 3, RAW_TABLE, &key(number), false);
     }
     for number in 100..106 {
         tamper(&mut world, number % 3, RAW_TABLE, &key(number), true);
     }
-    // The node checks its rows again within ten intervals.
+    // Nodes rescan their rows within ten anti-entropy intervals.
     world.run(15_000);
     agree(&mut world);
     check_holds(&world, &expected);
@@ -189,13 +188,14 @@ fn a_read_that_meets_damage_has_it_mended_soon() {
     world.run(3_000);
     check_holds(&world, &expected);
     for node in 0..3 {
-        // An alert watches this counter.
+        // A monitoring alert depends on this counter.
         let counters = world.machine(node).expect("up").counters();
         assert!(counters.trees_corrected > 0, "{node} had a damaged row");
     }
 }
 
-/// Its questions about a damaged row are lost, and it has left before it would ask again.
+/// The node's repair requests for a corrupt row are lost, and it leaves the cluster before it would
+/// retry them.
 #[test]
 fn a_node_that_has_left_fetches_no_rows() {
     let mut world = world(3, 4, KEEPS_ALL);
@@ -225,7 +225,7 @@ fn who_is_only_asked_has_compared_too() {
         [0, 1, 2].map(age)
     };
     assert!(ages(&world).iter().all(|age| *age < 10), "{:?}", ages(&world));
-    // A node that is alone compares nothing, however often it tries.
+    // Failed anti-entropy attempts of an isolated node must not reset the age.
     world.crash(1);
     world.crash(2);
     world.run(30_000);
@@ -241,7 +241,7 @@ fn a_wiped_node_is_filled_before_its_copy_counts() {
     world.crash(1);
     world.wipe(1);
     world.start(1);
-    // From its first moment on, every answer that counts this node must be right.
+    // Reads must return correct values throughout the rebuild.
     let mut asked = 0;
     while !world.is_settled() {
         let number = asked % 60;
@@ -306,7 +306,7 @@ fn nodes_come_and_go(upkeep: Upkeep) {
     check_holds(&world, &expected);
 }
 
-/// Rows are on a node that does not own them, and on no other.
+/// Puts rows on a single non-primary node and checks that they move to their primaries.
 fn strays() {
     let mut world = world(9, 5, NO_UPKEEP);
     let mut expected = fill(&mut world, 10);
@@ -318,7 +318,7 @@ fn strays() {
         tamper(&mut world, other, RAW_TABLE, &key(number), true);
         expected.insert(number, "strange".to_owned());
     }
-    // The node finds them when it checks its rows: here, at a start.
+    // Restart the nodes, because the startup scan finds misplaced rows.
     for node in 0..5 {
         world.crash(node);
         world.start(node);
@@ -332,7 +332,7 @@ fn nodes_join_leave_and_die_while_clients_write() {
     nodes_come_and_go(KEEPS_ALL);
 }
 
-/// Layouts are filled without exchange: exchange only repairs what the refill misses.
+/// Rebalancing must transfer all data by itself. Anti-entropy is only a safety net.
 #[test]
 fn nodes_come_and_go_without_exchange() {
     nodes_come_and_go(NO_UPKEEP);
@@ -369,13 +369,14 @@ fn trees_that_keep_the_gone_are_noticed() {
     fails_with(Variant::TreesKeepTheGone, strays);
 }
 
-/// How many nodes still hold a row of an item.
+/// Returns the number of nodes that store a row for the item.
 fn holders(world: &World, name: &[u8]) -> usize {
     let holds = |node: &usize| world.has_row(*node, RAW_TABLE, name);
     (0..world.len()).filter(holds).count()
 }
 
-/// A node comes back with a copy from before a deletion that all other members have forgotten.
+/// Restarts a node from a disk image that predates a garbage-collected delete, and checks that the
+/// item stays deleted.
 fn come_back_from_before() {
     let mut world = world(37, 4, HECTIC_UPKEEP);
     let name = key(0);
@@ -429,7 +430,8 @@ fn nothing_is_forgotten_while_a_member_is_away() {
         let name = key(1);
         let seen = put(&mut world, 0, &name, "old");
         agree(&mut world);
-        // An owner sleeps through the deletion, and for longer than `reap_after`.
+        // One primary is down during the delete and, in one case, for longer than the GC grace
+        // period.
         let owner = world.preference(RAW_TABLE, &name)[2];
         let sleeper = (0..4).find(|&node| world.node_id(node) == owner);
         let sleeper = sleeper.expect("an owner is a node");
@@ -447,7 +449,8 @@ fn nothing_is_forgotten_while_a_member_is_away() {
     }
 }
 
-/// Delete, reap, recreate, late hint: the new value survives, the old stays away.
+/// A hint for the old value is delivered after the item was deleted and recreated. Only the new
+/// value may survive.
 #[test]
 fn a_late_hint_changes_nothing() {
     let mut world = world(8, 4, HECTIC_UPKEEP);
@@ -457,7 +460,7 @@ fn a_late_hint_changes_nothing() {
         .filter_map(|owner| (0..4).find(|&node| world.node_id(node) == *owner))
         .collect();
     let fallback = (0..4).find(|node| !owners.contains(node)).expect("a fourth");
-    // The third owner cannot be reached, so a stand-in keeps a hint for it.
+    // Isolate the third primary, so that the fallback node stores a hint for it.
     for node in 0..4 {
         world.cut(node, owners[2]);
         world.cut(owners[2], node);
@@ -466,7 +469,7 @@ fn a_late_hint_changes_nothing() {
     let seen = put(&mut world, owners[0], &name, "old");
     world.run(500);
     assert!(world.has_row(fallback, RAW_TABLE, &name));
-    // The stand-in is cut off instead, and the owner comes back.
+    // Reconnect the primary and isolate the fallback node instead.
     world.mend();
     for node in 0..4 {
         world.cut(node, fallback);

@@ -1,35 +1,34 @@
-//! The seeds that every build plays.
+//! The simulation seeds that every build runs.
 //!
-//! A seed that ever fails is added to [`FAILED`] with its finding, and stays there. A seed
-//! determines the cluster, the faults and the clients only as long as the simulator draws its
-//! random numbers in the same order. When the simulator changes, the failed seeds are only further
-//! seeds, so each cause also has a test of its own near the repaired code.
+//! Every seed that has ever failed is added to [`REGRESSION_SEEDS`] permanently. A seed reproduces
+//! its failure only as long as the simulator consumes random numbers in the same order, so each bug
+//! also has a dedicated test next to its fix.
 
 use super::faults::FaultSet;
 use super::plan::{SimulationPlan, Tempo};
 
-/// Seeds without special findings.
+/// Arbitrary seeds to run with stress timing (`Tempo::Hectic`).
 pub const HECTIC: std::ops::Range<u64> = 0..24;
 pub const CALM: std::ops::Range<u64> = 0..4;
-/// Hectic seeds with faults that rarely occur: `twin`, `lying-disk`, and `snapshot` without and with
-/// a strict table.
+/// Seeds that trigger rare faults: `twin`, `lying-disk`, and `snapshot` without and with a strict
+/// table.
 const RARE_FAULTS: [u64; 4] = [30, 31, 4_285, 4_569];
-/// How long a calm one of these runs lasts.
+/// Simulated duration of each run in `CALM_SEEDS`.
 const CALM_LASTS_MS: u64 = 180_000;
 
-/// A seed that failed once.
+/// A seed and plan that once exposed a bug.
 #[derive(Clone, Copy, Debug)]
 pub struct Failed {
     pub seed: u64,
     pub tempo: Tempo,
-    /// The kinds of faults, as in `--faults`.
+    /// The fault kinds, in `--faults` syntax.
     pub faults: &'static str,
     pub lasts_ms: u64,
-    /// The finding of the run.
+    /// The bug or documented limit that the run exposed.
     pub found: &'static str,
 }
 
-/// Every seed that ever failed.
+/// Every seed that has ever failed.
 pub const FAILED: &[Failed] = &[
     Failed {
         seed: 1,
@@ -168,7 +167,7 @@ pub const FAILED: &[Failed] = &[
     },
 ];
 
-/// All plans that every build plays, with their seeds.
+/// Returns the seeds and plans that every build runs.
 pub fn plans() -> Vec<(u64, SimulationPlan)> {
     let mut plans: Vec<(u64, SimulationPlan)> = HECTIC
         .chain(RARE_FAULTS)
@@ -196,7 +195,7 @@ mod tests {
     use super::super::faults::FaultKind;
     use super::*;
 
-    /// The hectic seeds of the default tier: few, but together they run every check.
+    /// A small set of seeds for the default test tier that together exercise every check.
     const QUICK: [u64; 6] = [2, 3, 5, 10, 24, 31];
 
     /// Runs the plans, and asserts that all pass and that every check ran in at least one.
@@ -209,7 +208,7 @@ mod tests {
                 failed.push(format!("{}: {violation}", command(seed, &plan)));
                 continue;
             }
-            // A run that was reduced as far as possible may do little else.
+            // A shrunk regression plan may be too short to acknowledge many writes.
             let is_small = FAILED.iter().any(|failed| failed.seed == seed);
             assert!(
                 played.acknowledged > 30 || is_small,

@@ -1,52 +1,53 @@
-//! The settings of a world: how many nodes it begins with, how quick everything is, and how the
-//! network behaves without faults.
+//! Simulation settings: cluster size, timing and baseline network behaviour.
 
 use super::disk::Durability;
 use crate::protocol::machine::{DEFAULT_BACKGROUND_PERCENT, Upkeep};
 
-/// Upkeep that does in seconds what production does in minutes and hours.
+/// Repair settings that run anti-entropy and tombstone GC within seconds instead of minutes or
+/// hours.
 pub const HECTIC_UPKEEP: Upkeep = Upkeep {
     exchange_interval_ms: 1_000,
     reap_after_ms: 2_000,
     background_percent: DEFAULT_BACKGROUND_PERCENT,
 };
-/// The upkeep of production, except for reaping, which would not happen within a run.
+/// Production repair settings, with a tombstone grace period short enough for GC to happen within a
+/// run.
 pub const CALM_UPKEEP: Upkeep = Upkeep {
     exchange_interval_ms: 20_000,
     reap_after_ms: 60_000,
     background_percent: DEFAULT_BACKGROUND_PERCENT,
 };
-/// No exchange and no reaping: only so a run shows whether the other mechanisms work.
+/// Disables anti-entropy and tombstone GC, so that they cannot mask bugs in other mechanisms.
 pub const NO_UPKEEP: Upkeep = Upkeep {
     exchange_interval_ms: 1 << 40,
     reap_after_ms: 1 << 40,
     background_percent: DEFAULT_BACKGROUND_PERCENT,
 };
 
-/// How many nodes there are, and how the world behaves without faults.
+/// Cluster size and behaviour in the absence of injected faults.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
     pub nodes: usize,
     /// The number of partitions, a power of two.
     pub partitions: u32,
-    /// The percentage of all messages that are lost.
+    /// Percentage of messages that are dropped.
     pub loss: u64,
-    /// The percentage of all messages that are repeated.
+    /// Percentage of messages that are duplicated.
     pub duplication: u64,
-    /// Delays are drawn from 1 to this, in milliseconds, so messages overtake each other.
+    /// Maximum message delay. Delays are uniform from 1 ms, so messages get reordered.
     pub delay_max_ms: u64,
-    /// How long a commit takes at most, in milliseconds.
+    /// Maximum latency of a store commit.
     pub commit_max_ms: u64,
-    /// How often a machine is ticked.
+    /// Interval between ticks of a node's state machine.
     pub tick_ms: u64,
     pub gossip_interval_ms: u64,
     pub durability: Durability,
     pub upkeep: Upkeep,
-    /// How many clocks may be wrong: those of the first nodes.
+    /// Number of nodes, counting from node 0, whose wall clock may be wrong.
     pub wrong_clocks: usize,
-    /// Whether some nodes speak like 0.1 during a life.
+    /// Whether nodes sometimes start with the 0.1 wire version.
     pub mixes_releases: bool,
-    /// Whether some tables keep which items changed.
+    /// Whether some tables have a change feed.
     pub follows: bool,
 }
 
@@ -71,7 +72,8 @@ impl Default for Settings {
 }
 
 impl Settings {
-    /// A quick network without faults, for scripts that cause faults themselves.
+    /// Returns settings with a fast, reliable network and no background repair, for tests that
+    /// script their own faults.
     pub fn quiet(nodes: usize) -> Self {
         Settings {
             nodes,

@@ -1,8 +1,8 @@
-//! A strict table in a simulated cluster: the groups of whole nodes, beside gossip, admission and
-//! every fault there is.
+//! Runs a strict table in the full-node simulation, so that its Raft groups are tested together
+//! with gossip, admission and all faults.
 //!
-//! This file does for the groups what the server does, and looks at them as an operator would.
-//! `strict/clients.rs` uses the table, and checks the answers.
+//! This module performs the server's duties for the Raft groups and inspects their status as an
+//! operator would. The `clients` module runs the workload and checks the responses.
 
 mod clients;
 
@@ -21,23 +21,23 @@ use crate::protocol::time::STANDSTILL_MS;
 use crate::store::Store;
 use crate::store::memory::MemoryStore;
 
-/// The table that says no.
+/// Name of the simulated strict table.
 const TABLE: &str = "strict";
-/// How many items it has that clients read and write one by one,
+/// Number of items that clients read and write individually.
 const REGISTERS: usize = 6;
-/// and how many that change in transactions alone.
+/// Number of items that are modified only in transactions.
 const ACCOUNTS: usize = 4;
 
-/// How long nodes may take to answer a look, and the pause before the next one.
+/// Timeout of a Raft group status query, and the interval between queries.
 const LOOK_MS: u64 = 2_000;
-/// How long a healed cluster may take until each group has all its copies.
+/// Time allowed for a healed cluster to fully replicate every Raft group.
 const WHOLE_WITHIN_MS: u64 = 240_000;
 
-/// Where an item of the table is.
+/// Partition and key of an item in the strict table.
 type Place = (Partition, ItemKey);
 
 impl World {
-    /// An operator makes the table. Returns when it can be used.
+    /// Creates the strict table and runs until it is fully replicated.
     fn make_strict_table(&mut self) -> Result<(), String> {
         let definition =
             TableDefinition { consistency: Consistency::Strict, ..TableDefinition::default() };
@@ -50,8 +50,8 @@ impl World {
         self.make_strict_whole(false)
     }
 
-    /// Sends a client's request to a node. It need not know the table, like the one that holds the
-    /// names of all others.
+    /// Sends a strict request to a node, or returns `None` if it is down. The node need not have
+    /// the table in its catalog, as with the internal table of table names.
     fn ask_strict(&mut self, node: usize, item: StrictItem) -> Option<RequestId> {
         self.machine(node)?;
         self.next_request += 1;
@@ -71,7 +71,7 @@ impl World {
         Some(request)
     }
 
-    /// A process reads a client's request, perhaps after a pause.
+    /// Delivers a strict request to a node, marking it as expired if a long pause delayed it.
     pub(super) fn on_asked_strict(&mut self, node: usize, mut input: Input, asked_ms: u64) {
         if self.now_ms >= asked_ms + STANDSTILL_MS {
             input.expire();
@@ -79,7 +79,7 @@ impl World {
         self.step(node, input);
     }
 
-    /// A node answers a client.
+    /// Records a node's response to a strict request.
     pub(super) fn tell_strict(&mut self, node: usize, request: RequestId, response: Response) {
         self.note(&request.0.to_be_bytes());
         if let Some(item) = self.tracer.as_ref().and_then(|it| it.item_of_request(request)) {
@@ -90,7 +90,8 @@ impl World {
         assert!(!twice, "a request was answered twice");
     }
 
-    /// A node that finds its strict items to be an older copy starts again without them.
+    /// Restarts a node with an empty strict store if it has detected that the store was rolled
+    /// back.
     pub(super) fn renew_outdated(&mut self, node: usize) {
         if self.machine(node).is_some_and(|it| it.is_strict_outdated()) {
             self.end(node, false);
@@ -99,7 +100,8 @@ impl World {
         }
     }
 
-    /// Makes a node that is down a new member of its groups.
+    /// Gives a stopped node an empty strict store with a new store id, so that it rejoins its Raft
+    /// groups as a new member.
     pub(super) fn set_strict_aside(&mut self, node: usize) {
         if self.strict_places.is_empty() {
             return;
@@ -110,7 +112,8 @@ impl World {
         self.strict_set_aside += 1;
     }
 
-    /// Makes a strict item unreadable at a node, if no other copy of it is; `choice` selects it.
+    /// Corrupts the strict item that `choice` selects on one node, unless one of its replicas is
+    /// already corrupt.
     pub(super) fn damage_strict(&mut self, node: usize, choice: u64) {
         let place = choice as usize % self.strict_places.len().max(1);
         let Some(place) = self.strict_places.get(place) else {
@@ -123,7 +126,7 @@ impl World {
         }
     }
 
-    /// What a node's store has of an item; none if it cannot be read.
+    /// Reads a strict item directly from a node's store. Returns `None` if it is unreadable.
     fn read_strict(&self, node: usize, (group, key): &Place) -> Option<StrictReply> {
         let read = StrictRequest::Read { group: *group, key: key.clone(), name: None };
         match ask_now(&*self.nodes[node].disk.store, StoreRequest::Strict(read)) {
@@ -132,20 +135,20 @@ impl World {
         }
     }
 
-    /// What a node's store has of a group, but for its items.
+    /// Returns a node's persisted Raft state for a group, or `None` if it has none.
     fn saved(&self, node: usize, group: Partition) -> Option<Saved> {
         let kept = self.nodes[node].disk.store.strict();
         let groups = kept.expect("memory is readable").groups;
         groups.into_iter().find(|saved| saved.group == group)
     }
 
-    /// The last entry that a node's copy of a group has; none if it has no whole copy.
+    /// Returns a node's applied index for a Raft group, or `None` if it is not a full replica.
     fn applied(&self, node: usize, group: Partition) -> Option<u64> {
         let saved = self.saved(node, group)?;
         saved.lack.is_none().then_some(saved.applied.0)
     }
 
-    /// What each member has of a group, for people.
+    /// Describes each member's Raft state for a group, for failure messages.
     fn describe_group(&self, group: Partition) -> String {
         let describe = |node| {
             let it = self.saved(node, group)?;
@@ -158,7 +161,8 @@ impl World {
         self.members().into_iter().filter_map(describe).collect()
     }
 
-    /// What `kinfold cluster status` would complain of at this node.
+    /// Returns the strict table warning that `kinfold cluster status` would show on this node, if
+    /// any.
     fn strict_complaint(&mut self, node: usize) -> Option<String> {
         let now = self.now(node);
         let Some(machine) = &mut self.nodes[node].machine else {
@@ -179,8 +183,8 @@ impl World {
         Some(format!("n{node} sees {poor:?}{copies}"))
     }
 
-    /// Waits until no member knows of a partition that lacks a copy. If members `may_forget` what they
-    /// agreed to, and now differ about who they are, that is not promised.
+    /// Runs until no member reports an under-replicated Raft group. A timeout is tolerated if
+    /// `raft_state_lost` is set and replicas disagree about a group's membership.
     pub(super) fn make_strict_whole(&mut self, may_forget: bool) -> Result<(), String> {
         let until_ms = self.now_ms + WHOLE_WITHIN_MS;
         while !self.strict_places.is_empty() {
@@ -195,7 +199,8 @@ impl World {
         Ok(())
     }
 
-    /// Whether two copies of a group know different members at the same entry.
+    /// Returns true if two replicas of a Raft group have different memberships at the same applied
+    /// index.
     fn have_other_members(&self) -> bool {
         let mut known = BTreeMap::new();
         self.members().into_iter().any(|node| {
@@ -208,8 +213,8 @@ impl World {
         })
     }
 
-    /// Members that have applied the same entries must have the same items, and no audit may have
-    /// found otherwise.
+    /// Checks that replicas at the same applied index have identical items, and that no background
+    /// audit found a mismatch.
     fn compare_strict_copies(&self) -> Result<(), String> {
         for node in self.members() {
             let differing = self.machine(node).map(|it| it.counters());
@@ -244,7 +249,8 @@ mod tests {
     use super::*;
     use crate::protocol::strict::request::Ask;
 
-    /// In this run a node is wiped while another one is replaced by a log replica, which then leads.
+    /// In this run, one node is wiped while another is replaced by a witness, which then becomes
+    /// leader.
     #[test]
     #[ignore = "full tier"]
     fn a_log_replica_hands_over_if_its_first_commit_needs_a_member_that_is_far_behind() {
@@ -258,7 +264,8 @@ mod tests {
     #[test]
     fn groups_that_rest_replace_a_leader_that_was_removed_before_they_missed_it() {
         for step in 1..5 {
-            // With more partitions they would miss it in some other group.
+            // Use one partition. Otherwise the followers would detect the failure through another
+            // Raft group.
             let settings =
                 Settings { nodes: 5, partitions: 1, mixes_releases: false, ..Settings::default() };
             let mut world = World::new(1, settings);
@@ -267,14 +274,15 @@ mod tests {
             let (partition, key) = world.strict_places[0].clone();
             let read =
                 StrictItem { partition, key, ask: Ask::Get, attempt: None, timeout_ms: 5_000 };
-            // A group has no leader before its first request.
+            // A Raft group elects a leader only on its first request.
             world.ask_strict(0, read);
             world.run(5_000);
             let first = world.preference(TABLE, &[0])[0];
             let leader = (0..5).find(|node| world.node_id(*node) == first);
             let leader = leader.expect("the first owner leads");
             let remover = (leader + step) % 5;
-            // Only one node is refused when it connects. It removes the leader, and tells the others.
+            // Only one node sees "connection refused". It removes the leader and gossips the
+            // removal to the others.
             let others = (0..5).filter(|node| *node != remover);
             others.for_each(|node| world.cut(node, leader));
             world.end(leader, true);

@@ -1,7 +1,7 @@
-//! The tables of a simulated cluster, and the kind of data in each.
+//! Table definitions for the simulated cluster.
 //!
-//! Promises: every node's config defines the same tables; the definitions differ in n, in their
-//! limits and in their reconcilers, so that each rule of the protocol has a table that needs it.
+//! Every node's config defines the same tables. They differ in replication factor, limits and
+//! reconciler, so that each protocol rule is exercised by at least one table.
 
 use std::collections::BTreeSet;
 
@@ -14,56 +14,56 @@ use crate::protocol::machine::{Machine, Tables};
 use crate::reconcile::native::COUNTER;
 use crate::store::Store;
 
-/// Clients get the siblings of a conflict.
+/// A table without a reconciler: reads return concurrent writes as siblings.
 pub const RAW_TABLE: &str = "raw";
-/// Conflicts are folded into the union of their lines.
+/// A table whose siblings are merged into the union of their lines.
 pub const UNION_TABLE: &str = "union";
-/// As `raw`, with many keys that clients seldom read: the next read does not repair what a replica
-/// missed.
+/// A table without a reconciler and with many rarely read keys, so that read repair does not hide
+/// missed writes.
 const COLD_TABLE: &str = "cold";
-/// As `raw`, on five nodes.
+/// A table without a reconciler, with five replicas.
 const WIDE_TABLE: &str = "wide";
-/// As `raw`, on two nodes.
+/// A table without a reconciler, with two replicas.
 const PAIR_TABLE: &str = "pair";
-/// As `raw`, but contexts keep few actors.
+/// A table without a reconciler whose causal contexts are truncated to a few actors.
 const SHORT_TABLE: &str = "short";
-/// A set of lines that operations change.
+/// A table of CRDT sets of lines, updated by operations.
 const SET_TABLE: &str = "set";
-/// A counter that operations change.
+/// A table of CRDT counters, updated by operations.
 const COUNTER_TABLE: &str = "counter";
 
-/// The native reconciler accepts any digest; this one represents it.
+/// Placeholder digest of the native line-union reconciler, which accepts any digest.
 const LINES: Digest = Digest([0x6b; 32]);
-/// How many actors the contexts of the table `short` keep.
+/// Maximum number of actors in a causal context of the table `short`.
 const SHORT_ACTORS: u32 = 2;
-/// For how long changes are kept: longer than any run.
+/// Change feed retention, chosen to outlast any simulation run.
 const KEPT_MS: u64 = 24 * 3_600_000;
 
-/// What clients do with a table.
+/// The workload that simulated clients run against a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
-    /// Values that are written once each, with tokens, and deletions. With `forgets`, contexts are
-    /// truncated, so that superseded values may come back.
+    /// Clients write unique values with causal contexts, and delete items. With
+    /// `truncates_context`, superseded values may reappear.
     Register { forgets: bool },
-    /// Carts: clients add lines to those that they read.
+    /// Shopping-cart workload: clients read a value, add a line and write the value back.
     Lines,
-    /// Lines that operations add.
+    /// Clients add lines to a CRDT set.
     Set,
-    /// Whole numbers that operations add.
+    /// Clients add integers to a CRDT counter.
     Counter,
 }
 
-/// One table.
+/// A simulated table's name, replication factor and workload.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SimTable {
     pub name: &'static str,
     pub n: u32,
     pub kind: Kind,
-    /// How many keys clients use.
+    /// Number of distinct keys that clients use.
     pub keys: usize,
 }
 
-/// All tables.
+/// All eventual tables of the simulated cluster.
 pub const TABLES: [SimTable; 8] = [
     SimTable { name: RAW_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 3 },
     SimTable { name: COLD_TABLE, n: 3, kind: Kind::Register { forgets: false }, keys: 20 },
@@ -75,7 +75,7 @@ pub const TABLES: [SimTable; 8] = [
     SimTable { name: COUNTER_TABLE, n: 3, kind: Kind::Counter, keys: 1 },
 ];
 
-/// The tables in which every value is written once.
+/// Returns the ids of the register tables, in which every written value is unique.
 pub(super) fn registers(tables: &Tables) -> BTreeSet<TableId> {
     TABLES
         .iter()
@@ -85,7 +85,8 @@ pub(super) fn registers(tables: &Tables) -> BTreeSet<TableId> {
 }
 
 impl World {
-    /// The preference list of an item, according to any live node.
+    /// Returns an item's preference list according to the first live node, or an empty list if
+    /// there is no ring.
     pub fn preference(&self, table: &str, key: &[u8]) -> Vec<NodeId> {
         let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref());
         let Some(ring) = machine.and_then(Machine::ring) else {
@@ -95,7 +96,7 @@ impl World {
         ring.preference(ring.partition(position)).to_vec()
     }
 
-    /// The owners of an item, each with the incarnation of its disk.
+    /// Returns an item's primaries, each with the incarnation of its disk.
     pub fn owning_disks(&self, table: SimTable, key: &[u8]) -> BTreeSet<(NodeId, u64)> {
         let mut owners = self.preference(table.name, key);
         owners.truncate(table.n as usize);
@@ -104,7 +105,8 @@ impl World {
         disks.filter(|(node, _)| owners.contains(node)).collect()
     }
 
-    /// The id of a table, according to any live node.
+    /// Looks up a table's id on the first live node. Returns `None` if all nodes are down or the
+    /// table is unknown.
     pub fn table_id(&self, name: &str) -> Option<TableId> {
         let machine = self.nodes.iter().find_map(|sim| sim.machine.as_ref())?;
         Some(machine.tables().get(name)?.id)
@@ -124,12 +126,12 @@ pub(super) fn module(digest: Digest, kind: ModuleKind, summary: &str) -> ModuleI
     }
 }
 
-/// Proposes the tables of every node's config.
+/// Proposes the simulated tables to the catalog, as a node does with the tables in its config.
 pub(super) fn propose_tables(catalog: &mut Catalog) {
     propose(catalog, None);
 }
 
-/// The same, with tables that keep which items changed.
+/// Proposes the simulated tables, enabling the change feed on those that have change feed readers.
 pub(super) fn propose_followed_tables(catalog: &mut Catalog) {
     propose(catalog, Some(KEPT_MS));
 }

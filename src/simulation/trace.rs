@@ -1,8 +1,7 @@
-//! The events of a run in words, for people: what happened to each item.
+//! Human-readable event trace of a simulation run, grouped by item.
 //!
-//! Promises: at most the last [`MAX_EVENTS`] events per item are kept; without tracing, the run
-//! keeps nothing and makes no text. A run that fails is played again with tracing, because the same
-//! seed gives the same run.
+//! At most the last [`MAX_EVENTS`] events per item are retained. With tracing off, nothing is
+//! formatted or stored. Runs are deterministic, so a failed seed is replayed with tracing on.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -11,20 +10,19 @@ use crate::protocol::id::{ItemKey, NodeId};
 use crate::protocol::message::{Ask, Message, MessageId, ReadAnswer, Response};
 use crate::protocol::replica::Outcome;
 
-/// How many events of one item, and of the cluster as a whole, are kept.
+/// Maximum number of events retained per item, and of cluster-wide events.
 pub const MAX_EVENTS: usize = 60;
 
-/// The time of an event, and its number.
+/// An event's simulated time in milliseconds and its sequence number.
 type Moment = (u64, u64);
 
-/// The events of a run.
+/// Records the most recent events of a simulation run.
 #[derive(Debug, Default)]
 pub(super) struct Tracer {
     told: u64,
     items: BTreeMap<ItemKey, VecDeque<(Moment, String)>>,
     cluster: VecDeque<(Moment, String)>,
-    /// The item that each message and request concerns. This grows with the run, and traced runs
-    /// are short.
+    /// Maps each peer request to its item. The map is never pruned, because traced runs are short.
     asked: BTreeMap<(NodeId, MessageId), ItemKey>,
     requests: BTreeMap<RequestId, ItemKey>,
 }
@@ -50,8 +48,8 @@ impl Tracer {
         self.requests.get(&request).cloned()
     }
 
-    /// The item that the message concerns, and its content in words; none for messages that concern
-    /// no item.
+    /// Returns the item that a message refers to and a description of the message, or `None` if it
+    /// refers to no known item.
     pub fn describe(
         &mut self,
         from: NodeId,
@@ -101,7 +99,7 @@ impl Tracer {
         }
     }
 
-    /// The last events of an item among those of the cluster, as lines.
+    /// Formats an item's recent events, interleaved chronologically with cluster-wide events.
     pub fn story(&self, item: Option<&ItemKey>) -> Vec<String> {
         let events = item.and_then(|item| self.items.get(item));
         let mut told: Vec<&(Moment, String)> =

@@ -1,9 +1,9 @@
-//! The protocol in readable transcripts: commands and their results.
+//! Golden-file tests that show the replication protocol as readable transcripts.
 //!
-//! Each file under `transcripts/` is a script of commands with the expected output.
-//! `UPDATE_GOLDENFILES=1 cargo test transcripts` writes the output anew, and the difference is then
-//! reviewed like code. Dots are shown as node and counter, with a letter for each further epoch
-//! (`n0:1`, `n0b:1`). The network is quick and has no faults of its own; scripts cause them.
+//! Each file under `transcripts/` is a script of commands with their expected output.
+//! `UPDATE_GOLDENFILES=1 cargo test transcripts` regenerates the output; review the diff like code.
+//! A dot is printed as node and counter, with a letter for each later epoch (`n0:1`, `n0b:1`). The
+//! network is fast and only has the faults that the script injects.
 
 use std::collections::BTreeMap;
 use std::error::Error;
@@ -23,11 +23,11 @@ use crate::protocol::siblings::SiblingSet;
 #[derive(Default)]
 struct Script {
     world: Option<World>,
-    /// The context tokens, by their names in the script.
+    /// Causal context tokens, keyed by the name that the script gave them.
     tokens: BTreeMap<String, Context>,
-    /// The results of reads, by their names in the script.
+    /// Saved read results, keyed by the name that the script gave them.
     kept: BTreeMap<String, SiblingSet>,
-    /// The epochs of each node in the order in which they appeared.
+    /// Each node's epochs, in order of first appearance.
     epochs: BTreeMap<NodeId, Vec<u64>>,
 }
 
@@ -109,7 +109,8 @@ impl Script {
     }
 }
 
-/// Sorts by node, then by the shown text: epochs are random, and so would be their order.
+/// Sorts formatted entries by node, then by text. Sorting by epoch would be unstable, because
+/// epochs are random.
 fn in_order(mut parts: Vec<(NodeId, String)>) -> Vec<String> {
     parts.sort_unstable();
     parts.into_iter().map(|(_, part)| part).collect()
@@ -126,7 +127,7 @@ impl Runner for Script {
     fn run(&mut self, command: &Command, _: &ScriptContext) -> Result<String, Box<dyn Error>> {
         let mut args = command.consume_args();
         let output = match command.name.as_str() {
-            // cluster nodes=3
+            // `cluster [nodes=3]` starts a cluster and waits until it has formed.
             "cluster" => {
                 let nodes = args.take_key("nodes").unwrap_or("3").parse()?;
                 let settings = Settings::quiet(nodes);
@@ -137,15 +138,16 @@ impl Runner for Script {
                 self.world = Some(world);
                 String::new()
             }
-            // preference KEY: the preference list of a key of the raw table
+            // `preference KEY` prints the preference list of a key in the table `raw`.
             "preference" => {
                 let key = args.next_pos().ok_or("which key?")?.to_owned();
                 let nodes = self.world().preference(RAW_TABLE, key.as_bytes());
                 nodes.into_iter().map(Self::node_name).collect::<Vec<_>>().join(" ")
             }
-            // put NODE KEY=VALUE [token=NAME] [as=NAME] [w=N] [table=NAME]
-            // delete NODE KEY [token=NAME] [as=NAME] [w=N]
-            // get NODE KEY [r=N] [as=NAME] [table=NAME] [raw=false]
+            // Client requests:
+            // - `put NODE KEY=VALUE [token=NAME] [as=NAME] [w=N] [table=NAME]`
+            // - `delete NODE KEY [token=NAME] [as=NAME] [w=N]`
+            // - `get NODE KEY [r=N] [as=NAME] [table=NAME] [raw=false]`
             verb @ ("put" | "delete" | "get") => {
                 let table = args.take_key("table").unwrap_or(RAW_TABLE).to_owned();
                 let token = args.take_key("token").map(str::to_owned);
@@ -201,7 +203,8 @@ impl Runner for Script {
                 }
                 self.response(&response)
             }
-            // restore NODE KEY from=NAME run=NAME: what a read has found, as a restore stores it
+            // `restore NODE KEY from=NAME run=NAME` writes a saved read result back, as a backup
+            // restore would.
             "restore" => {
                 let from = args.take_key("from").ok_or("from what?")?;
                 let set = self.kept.get(from).ok_or("nothing is kept so")?;
@@ -217,7 +220,7 @@ impl Runner for Script {
                 let response = world.responses.remove(&id).ok_or("no answer within 5 s")?;
                 self.response(&response)
             }
-            // stored KEY [table=NAME]: what every node's store holds
+            // `stored KEY [table=NAME]` prints the siblings in every node's store.
             "stored" => {
                 let table = args.take_key("table").unwrap_or(RAW_TABLE).to_owned();
                 let key = args.next_pos().ok_or("which key?")?.to_owned();
@@ -247,7 +250,7 @@ impl Runner for Script {
                 self.world().wipe(at);
                 String::new()
             }
-            // pause NODE: its machine stands still
+            // `pause NODE` suspends the node's state machine.
             "pause" => {
                 let at = node(args.next_pos())?;
                 self.world().pause(at);
@@ -258,7 +261,7 @@ impl Runner for Script {
                 self.world().resume(at);
                 String::new()
             }
-            // cut FROM TO: nothing passes that way any more
+            // `cut FROM TO` drops all further messages in that direction.
             "cut" => {
                 let (from, to) = (node(args.next_pos())?, node(args.next_pos())?);
                 self.world().cut(from, to);
@@ -268,7 +271,7 @@ impl Runner for Script {
                 self.world().mend();
                 String::new()
             }
-            // run SECONDS
+            // `run SECONDS` advances simulated time.
             "run" => {
                 let seconds: u64 = args.next_pos().ok_or("how long?")?.parse()?;
                 self.world().run(seconds * 1000);

@@ -1,12 +1,12 @@
-//! The report of a run that breaks a promise.
+//! The error that a simulation run reports when an invariant is violated.
 
 use crate::protocol::id::ItemKey;
 
-/// An invariant that does not hold.
+/// An invariant violation detected during a simulation run.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Violation {
-    /// The number on the protocol page; 0 for other requirements, such as an answer to every
-    /// request of a healed cluster.
+    /// The invariant's number in the protocol documentation, or 0 for other requirements, such as
+    /// liveness after healing.
     pub invariant: u8,
     pub item: Option<ItemKey>,
     pub at_ms: u64,

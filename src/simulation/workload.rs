@@ -1,9 +1,10 @@
-//! Clients of a simulated cluster: they write, read, delete, operate on and recreate a few items
-//! through any node, each with the contexts that it got, while a [`Nemesis`] causes faults.
+//! The client workload of a simulation run. Clients write, read, delete, update and recreate a few
+//! items through random nodes, reusing the causal contexts that they receive, while a [`Nemesis`]
+//! injects faults.
 //!
-//! Every value of a register is written once in the whole run, so that each value that appears
-//! identifies its write. `history.rs` records what clients did and which answers they got; checks
-//! that need only one answer run at once.
+//! Every register value is unique within a run, so a value identifies the write that produced it.
+//! Requests and responses are recorded in a [`ItemHistory`] per item; checks that need only one
+//! response run immediately.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -26,18 +27,18 @@ use crate::protocol::id::NodeId;
 use crate::protocol::message::{Ask, ItemRequest, Refusal, Response};
 use crate::protocol::once::Once;
 
-/// How long a cluster may take to form.
 const FORMS_WITHIN_MS: u64 = 60_000;
-/// One in this many operations is on the hot item, besides its share of the others.
+/// One in this many operations targets the hot item, in addition to its share of the uniformly
+/// chosen ones.
 const HEAT: usize = 4;
 
-/// How many operations clients send while a node begins to refill its disk.
+/// Number of client requests sent while a node starts rebuilding its store.
 const ASKED_WHILE_FILLED: usize = 60;
 
-/// The items of a table with at least this many keys are cold.
+/// Items are cold (rarely accessed) if their table has at least this many keys.
 const MANY_KEYS: usize = 10;
 
-/// What a client holds of one item: its context, and the writes that the context covers.
+/// A client's state for one item: its causal context and the writes that the context covers.
 #[derive(Clone, Debug, Default)]
 struct Holding {
     context: Context,
@@ -46,7 +47,7 @@ struct Holding {
 }
 
 impl Holding {
-    /// What a client holds of an item without lines.
+    /// Creates the client state for an item that is not a set of lines.
     fn of(context: Context, seen: Seen) -> Self {
         Holding { context, seen, lines: String::new() }
     }
@@ -75,12 +76,12 @@ enum Asked {
     },
     Add {
         amount: i64,
-        /// The number of the operation, if the client sends it twice.
+        /// The operation's sequence number, if the client sends it twice.
         twice: Option<u64>,
     },
 }
 
-/// A write that the client repeats after this many operations.
+/// A client request, with everything needed to retry it later.
 #[derive(Clone)]
 struct Late {
     due: u64,
@@ -90,11 +91,11 @@ struct Late {
     ends_us: Option<u64>,
 }
 
-/// How many operations come between a write and its late repetition: in this time the hot item gets
-/// more writes than its context has room for.
+/// Number of operations between a write and its late retry. In that time, the hot item receives
+/// more writes than its context retains idempotency keys for.
 const LATE_BY: u64 = 150;
 
-/// The state of a run, for the checks.
+/// The state of one simulation run: cluster, clients, fault injector and item histories.
 pub struct Run {
     pub plan: SimulationPlan,
     pub world: World,
@@ -104,14 +105,15 @@ pub struct Run {
     pub acknowledged: u64,
     pub unavailable: u64,
     dice: Dice,
-    /// The item that clients use most.
+    /// Index of the most frequently accessed item.
     hot: usize,
-    /// The items that are not cold, and those that are.
+    /// Indexes of the items in small tables, which are accessed often.
     warm: Vec<usize>,
     cold: Vec<usize>,
     holdings: Vec<Vec<Holding>>,
     pending: BTreeMap<RequestId, Pending>,
-    /// The writes to repeat, each with the disks that owned its item when it was first sent.
+    /// Writes queued for a late retry, each with the disks of the item's primaries at the first
+    /// attempt.
     late: VecDeque<(Late, BTreeSet<(NodeId, u64)>)>,
     reader: Reader,
     pub follower: Option<Follower>,
@@ -120,7 +122,7 @@ pub struct Run {
 }
 
 impl Run {
-    /// Starts a run with a cluster that has formed.
+    /// Creates a simulated cluster, waits for it to form and sets up the clients.
     pub fn new(seed: u64, plan: SimulationPlan) -> Result<Self, String> {
         let mut world = World::new(seed, plan.settings);
         if plan.story {
@@ -165,12 +167,12 @@ impl Run {
         (self.dice.next_u64() % bound as u64) as usize
     }
 
-    /// Plays until the plan's time is over or an invariant does not hold. Then the faults end, and
-    /// work that is under way is completed.
+    /// Runs the workload until the planned duration elapses or an invariant is violated. Then heals
+    /// all faults and lets in-flight requests finish.
     pub fn play(&mut self) {
         let until_ms = self.world.now_ms + self.plan.lasts_ms;
-        // Towards the end clients are silent while the faults go on: nodes must complete their own
-        // work without the help of further requests.
+        // In the last quarter, clients stop while faults continue, so nodes must finish their
+        // background work without being triggered by requests.
         let quiet_ms = until_ms - self.plan.lasts_ms / 4;
         while self.world.now_ms < until_ms && self.world.violation.is_none() {
             self.nemesis.act(&mut self.world);
@@ -201,19 +203,20 @@ impl Run {
         self.collect();
     }
 
-    /// The clients of the strict table go on; with `begins`, also with new requests.
+    /// Advances the strict table's clients, if any. They only start requests if
+    /// `start_new_requests` is set.
     fn use_strict(&mut self, begins: bool) {
         if let Some(clients) = &mut self.strict {
             clients.step(&mut self.world, begins);
         }
     }
 
-    /// The peers of a disk that lost something fill it again. Clients send requests when that
-    /// begins, and wait for the rest.
+    /// Heals all faults and lets a node that lost data rebuild from its peers. Clients send
+    /// requests at the start of the rebuild, then wait for it to finish.
     fn refill(&mut self) {
         self.nemesis.end_all(&mut self.world);
         self.world.heal();
-        // The first requests reach a node that begins to be filled.
+        // These requests overlap with the start of the rebuild.
         for _ in 0..ASKED_WHILE_FILLED {
             self.ask();
             self.use_strict(true);
@@ -235,11 +238,11 @@ impl Run {
         self.world.set_upkeep(self.plan.settings.upkeep);
     }
 
-    /// Draws the item of a request. One is hot, so that its writers meet; the many cold ones
-    /// together get as many requests.
+    /// Picks the item for the next request. One item is hot, to provoke write conflicts; all cold
+    /// items together get about as many requests.
     fn draw(&mut self) -> usize {
         match self.below(HEAT) {
-            // The listed items must change while a client lists them.
+            // Favor cold items, so that they change while a client is scanning them.
             heat if self.plan.lists && heat % 2 == 1 => {
                 let place = self.below(self.cold.len());
                 self.cold[place]
@@ -253,7 +256,7 @@ impl Run {
         }
     }
 
-    /// A random client sends a random node a request.
+    /// Sends a random request from a random client to a random node, unless that node is down.
     fn ask(&mut self) {
         let client = self.below(self.plan.clients);
         let item = self.draw();
@@ -279,7 +282,8 @@ impl Run {
         let asked_ms = self.world.now_ms;
         let once = self.once(item, &of);
         let pending = Pending { item, client, asked_ms, r, w, strict, of };
-        // A client that repeats a write does not know the result of the first attempt.
+        // Send the retry concurrently to another node, like a client that never saw the first
+        // response.
         let again = once.map(|_| (node + 1) % self.world.len());
         let ends_us = match pending.of {
             Asked::Write { write, .. } if self.plan.expires => {
@@ -302,7 +306,7 @@ impl Run {
         self.world.owning_disks(history.table, &history.key)
     }
 
-    /// Sends a node the oldest write again, if that is due.
+    /// Retries the oldest queued write on `node`, if the retry is due.
     fn repeat_late(&mut self, node: usize) {
         let now = self.operations;
         let Some((late, owners)) = self.late.pop_front_if(|(late, _)| late.due <= now) else {
@@ -318,7 +322,7 @@ impl Run {
         self.send(node, late);
     }
 
-    /// Sends a request to a node, for the first time or again.
+    /// Sends the first attempt or a retry of a request to a node.
     fn send(&mut self, node: usize, sent: Late) {
         let history = &self.items[sent.pending.item];
         let (table, key) = (history.table.name, history.key.clone());
@@ -335,12 +339,14 @@ impl Run {
         self.pending.insert(id, sent.pending);
     }
 
-    /// Whether the client sends this operation twice: that is one in three.
+    /// Returns true if the current operation is to be sent twice: every third one, if the plan
+    /// enables retries.
     fn is_sent_again(&self) -> bool {
         self.plan.sends_again && self.operations.is_multiple_of(3)
     }
 
-    /// The key of a write that the client sends twice.
+    /// Returns the idempotency record for a write that will be retried, or `None` for other
+    /// requests.
     fn once(&self, item: usize, of: &Asked) -> Option<Once> {
         let sends = match of {
             Asked::Write { .. } | Asked::Line { .. } => {
@@ -361,7 +367,8 @@ impl Run {
             0 => Holding::default(),
             _ => self.holdings[client][item].clone(),
         };
-        // Runs with lists need many deletions that some replica missed.
+        // Delete more often in runs with scans, which need many deletions that a replica has
+        // missed.
         let one_in = if self.plan.lists { 2 } else { 8 };
         let value = (self.below(one_in) > 0).then(|| format!("{client}.{}", self.operations));
         let value = value.map(Bytes::from);
@@ -391,7 +398,8 @@ impl Run {
         (ask, Asked::Write { write, seen })
     }
 
-    /// A client adds a line without reading, or to the lines that it read.
+    /// Picks a read, or a write that adds a line either blindly or to the lines that the client
+    /// last read.
     fn ask_lines(&mut self, client: usize, item: usize) -> (Ask, Asked) {
         if self.below(4) == 0 {
             return (Ask::Get { raw: false }, Asked::Read);
@@ -488,7 +496,7 @@ impl Run {
                     history.lines_acknowledged.insert(line);
                 }
             }
-            // A repetition gets siblings from a node whose modules fail.
+            // A retry returns unmerged siblings if the node's modules are failing.
             (Asked::Add { amount, twice }, Response::Value(_) | Response::Siblings { .. }) => {
                 self.acknowledged += 1;
                 history.on_addition(amount, twice, survives);
@@ -497,7 +505,7 @@ impl Run {
         }
     }
 
-    /// Requests without an answer at the end may or may not have been carried out.
+    /// Records the requests still pending at the end of the run as indeterminate.
     pub fn give_up(&mut self) {
         for (_, pending) in std::mem::take(&mut self.pending) {
             if let Asked::Add { amount, twice } = pending.of {
@@ -508,7 +516,7 @@ impl Run {
     }
 }
 
-/// Whether a refused write may have been stored all the same.
+/// Returns true if a write may have been stored despite being rejected.
 fn may_be_stored(refusal: &Refusal) -> bool {
     match refusal {
         Refusal::QuorumUnmet { may_be_stored, .. } => *may_be_stored,

@@ -1,18 +1,25 @@
-//! Stores a node's rows, hints and records: one trait, two stores, and one test suite for both.
+//! A node's local storage for rows, hints and metadata records.
 //!
-//! Promises of every store: a request is answered exactly once; a change is answered only when it
-//! will survive what the durability promises; a row is read as it was written or reported as
-//! damaged, never as absent; changes of one item take effect in the order they were submitted, and
-//! a read sees every change that was answered before the read was submitted. A read may see the
-//! outcome of a change that is not answered yet, or not.
+//! The [`Store`] trait has two implementations that share one test suite: [`sqlite`] for
+//! production, and [`memory`] for simulations and tests. Requests are submitted asynchronously and
+//! complete through a callback.
 //!
-//! The Merkle trees rely on two more: answers about one partition's changes, and to requests that
-//! take their turn among them (`Derive`, `CountHintsOf`), come in the order in which the changes
-//! were made; and every change of a row is reported once, by the hashes of its state before and
-//! after. Both hold for changes; an answer to a plain read may overtake them. A row that cannot be
-//! read stays as it is under every change but `Mutation::Mend`.
+//! Guarantees of every store:
+//!
+//! - Each request gets exactly one reply.
+//! - A write is acknowledged only once it meets the configured durability.
+//! - A row is either read as written or reported as corrupt, never as absent.
+//! - Writes to one item apply in submission order. A read sees every write acknowledged before the
+//!   read was submitted, and may or may not see unacknowledged ones.
+//! - A corrupt row is left unchanged by every mutation except a repair from a peer.
+//!
+//! The Merkle trees rely on two more guarantees:
+//!
+//! - Replies to a partition's writes, and to the requests ordered with them (Merkle leaf scans and
+//!   per-partition hint counts), arrive in the order of execution. Replies to plain reads may
+//!   overtake them.
+//! - Every row change is reported exactly once, with the state hashes before and after.
 
-// The crates that this one builds on.
 use kinfold_base::{clock, held};
 use kinfold_protocol::{self as protocol, format};
 
@@ -27,99 +34,99 @@ use crate::protocol::effect::{StoreError, StoreReply, StoreRequest};
 use crate::protocol::id::{ItemKey, TableId};
 use crate::protocol::strict::storage::Kept;
 
-/// The time for which a table's changes are kept is divided into this many turns. Changes are
-/// forgotten a turn at a time, so up to this share of the time later.
+/// Number of periods into which a table's change log retention is divided. Changes are pruned a
+/// period at a time, so they may be kept up to one period longer.
 const TURNS: u64 = 16;
-/// How many places of another log are remembered for each turn: the last ones. A reader may have
-/// been a little behind when its node died.
+/// Number of recent sync points (matching positions in a peer's change log and the local one) kept
+/// per period. Several are needed because a reader may have lagged when its node failed.
 const PLACES_A_TURN: usize = 8;
 
-/// From this size on a row is heavy: a request that holds it waits for room. Hundreds of lighter
-/// rows fit.
+/// Rows of at least this size count as large: a request must acquire a memory permit to hold one.
+/// Hundreds of smaller rows fit in memory at once.
 pub const HEAVY_BYTES: usize = 1 << 20;
 
-/// Takes the answer to a request. The store calls it on one of its threads, or on the submitting
-/// thread when the answer is known at once. It must not block, nor close the store. It may submit
-/// further requests.
+/// Receives the reply to a store request. It runs on a store thread, or on the submitting thread if
+/// the reply is immediate. It may submit more requests, but must not block or close the store.
 pub type Done = Box<dyn FnOnce(Result<StoreReply, StoreError>) + Send>;
 
-/// A node's store.
+/// A node's local storage engine.
 pub trait Store: Send + Sync + 'static {
-    /// Starts a request. A store whose queue is full answers
-    /// [`StoreError::Overloaded`] at once.
+    /// Submits a request. If the queue is full, replies immediately with
+    /// [`StoreError::Overloaded`].
     fn submit(&self, request: StoreRequest, done: Done);
 
-    /// Answers a read of one row ([`StoreRequest::Read`], [`StoreRequest::ReadState`]) on the
-    /// calling thread, where the store expects that to be quicker than handing it to another
-    /// thread. None: submit the request instead.
+    /// Executes a single-row read ([`StoreRequest::Read`], [`StoreRequest::ReadStateHash`]) on the
+    /// calling thread if that is likely faster than a thread handoff. Returns `None` if the caller
+    /// must submit the request instead.
     fn read_now(&self, _request: &StoreRequest) -> Option<Result<StoreReply, StoreError>> {
         None
     }
 
-    /// About how many bytes an item's row has, if it is a heavy one ([`HEAVY_BYTES`]); 0 for other
-    /// rows, and for rows that the store does not know yet. Costs next to nothing.
+    /// Returns the approximate size of a large row ([`LARGE_ROW_BYTES`] or more), or 0 for smaller
+    /// rows and rows whose size is not known yet. Cheap to call.
     fn weight(&self, _key: &ItemKey) -> u64 {
         0
     }
 
-    /// About how many bytes the heaviest row of a table has.
+    /// Returns the approximate size of a table's largest row.
     fn heaviest(&self, _table: TableId) -> u64 {
         0
     }
 
-    /// A number that changes whenever the store may have forgotten something: it is drawn when the
-    /// store is made, and again after an unclean end under a durability that may lose commits.
+    /// Returns a random id that changes whenever the store may have lost data. It is chosen at
+    /// creation, and again after an unclean shutdown if the durability setting can lose commits.
     fn incarnation(&self) -> u64;
 
-    /// Replaces the incarnation by this one, durably. The node asks for this when it learns from
-    /// its peers that its store is older than what it has done.
+    /// Durably replaces the incarnation. Called when peers reveal that the store was rolled back.
     fn renew_incarnation(&self, incarnation: u64) -> Result<(), StoreError>;
 
-    /// Reads a named record of the node itself. Blocks: for start-up.
+    /// Reads a named metadata record, or returns `None` if it does not exist. Blocks, so use it
+    /// only at startup.
     fn meta(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError>;
 
-    /// What the store keeps for strict tables. Blocks: for start-up.
+    /// Loads the persisted Raft state of strict tables. Blocks, so use it only at startup.
     fn strict(&self) -> Result<Kept, StoreError>;
 
-    /// What the store has done and how much waits.
+    /// Returns the store's counters, queue depths and sizes.
     fn figures(&self) -> Figures;
 
-    /// Finishes submitted requests, marks the end as clean, and closes the store. Later requests
-    /// are refused.
+    /// Completes the submitted requests, records a clean shutdown and closes the store. Later
+    /// requests are rejected.
     fn close(&self);
 }
 
-/// The upper bounds, in milliseconds, by which commits are counted.
+/// Upper bounds of the commit latency histogram buckets, in milliseconds.
 pub const COMMIT_MS: [u32; 9] = [1, 2, 5, 10, 20, 50, 100, 500, 2_000];
 
-/// A store's figures, for `/metrics`.
+/// Store statistics for `/metrics`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Figures {
-    /// Requests that wait for a writer.
+    /// Number of requests queued for a writer thread.
     pub write_queue_depth: u64,
-    /// Requests that wait for a reader.
+    /// Number of requests queued for a reader thread.
     pub read_queue_depth: u64,
-    /// Transactions committed.
+    /// Number of committed transactions.
     pub commits: u64,
-    /// Changes in those transactions.
+    /// Total number of writes in the committed transactions.
     pub changes: u64,
-    /// Transactions by how many changes they held: up to 1, 2, 4, … 1024.
+    /// Histogram of writes per transaction, with upper bounds 1, 2, 4, … 1024.
     pub batch_sizes: [u64; 11],
-    /// Transactions by how long their commit took, see [`COMMIT_MS`]; the last took longer.
+    /// Histogram of commit latency, with the bounds in [`COMMIT_LATENCY_BUCKETS_MS`] and a final
+    /// overflow bucket.
     pub commits_by_ms: [u64; COMMIT_MS.len() + 1],
-    /// How long all commits took together, in microseconds.
+    /// Total time spent committing, in microseconds.
     pub commits_us: u64,
-    /// The size of the files, without their logs.
+    /// Size of the database files, excluding their WALs.
     pub file_bytes: u64,
-    /// How much of the files deleted rows have left free for new ones, as of the last checkpoints.
+    /// Free space within the database files that new rows can reuse, as of the last checkpoints.
     pub room_bytes: u64,
-    /// The free space, and the size, of the disk that holds the files.
+    /// Free space on the disk that holds the database files.
     pub disk_free_bytes: u64,
     pub disk_size_bytes: u64,
-    /// Times that a stored row was found damaged, the same one each time.
+    /// Number of times a corrupt row was encountered, including repeated reads of the same row.
     pub damaged_rows: u64,
-    /// New rows that the indices do not know yet.
+    /// Number of new rows not yet added to the indexes.
     pub unfiled_rows: u64,
-    /// How long the logs are on the disk, together.
+    /// Total size of the WAL files.
     pub log_bytes: u64,
 }

@@ -1,14 +1,11 @@
-//! The store in memory, for simulations, the model checker and tests.
+//! An in-memory store for simulations, the model checker and tests.
 //!
-//! Promises: those of [`Store`]. Every request is carried out and answered before `submit` returns,
-//! and the same requests give the same answers (in the order of the changes as long as one thread
-//! at a time submits). The simulation decides what a simulated disk loses: [`snapshot`] and
-//! [`restore`] copy and put back everything that is stored, [`damage`] makes a row unreadable, and
-//! [`Snapshot::take_file`] sets one file back without the others.
+//! It provides the guarantees of [`Store`]. Every request completes before `submit` returns, and
+//! replies are deterministic and in write order as long as one thread submits at a time.
 //!
-//! [`snapshot`]: MemoryStore::snapshot
-//! [`restore`]: MemoryStore::restore
-//! [`damage`]: MemoryStore::damage
+//! Simulations inject disk faults: [`MemoryStore::snapshot`] and [`MemoryStore::restore`] save and
+//! roll back the entire store, [`MemoryStore::corrupt_row`] corrupts a row, and
+//! [`StoreSnapshot::restore_file`] rolls back a single file.
 
 mod changes;
 mod hints;
@@ -32,24 +29,24 @@ use crate::protocol::sabotage::{Variant, broken};
 use crate::protocol::siblings::StateHash;
 use crate::protocol::strict::storage::Kept as StrictKept;
 
-/// How many files the store has that a simulated disk can lose one by one. Partitions are spread
-/// over them as in the real store, and the first also holds the store's own records.
+/// Number of simulated database files, each of which can lose data independently. Partitions are
+/// spread over them as in the SQLite store, and the first also holds the metadata.
 pub const FILES: u32 = 4;
 
-/// The file for strict tables.
+/// Index of the simulated file for strict tables.
 pub const STRICT_FILE: u32 = FILES;
 
-/// The file that a partition lies in.
+/// Returns the index of the file that stores `partition`.
 pub fn file_of(partition: Partition) -> u32 {
     partition.0 % FILES
 }
 
-/// A row with the hash of its state, which is computed once, as in a file.
+/// A row with its state hash, which is computed on write as in the SQLite store.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Kept {
     row: Row,
     state: StateHash,
-    /// Whether the row is unreadable.
+    /// Whether reads of this row fail with a simulated corruption error.
     damaged: bool,
 }
 
@@ -59,14 +56,14 @@ impl Kept {
     }
 }
 
-/// Everything that a [`MemoryStore`] stores, at one moment.
+/// A point-in-time copy of everything in a [`MemoryStore`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Snapshot {
     incarnation: u64,
     rows: BTreeMap<(Partition, ItemKey), Kept>,
-    /// By sequence.
+    /// Hints by sequence number.
     hints: BTreeMap<i64, (NodeId, Partition, ItemKey)>,
-    /// The same hints by what they name.
+    /// Reverse index of `hints`: the sequence number by partition, key and target node.
     sequences: BTreeMap<(Partition, ItemKey, NodeId), i64>,
     last_sequence: i64,
     meta: BTreeMap<String, Vec<u8>>,
@@ -76,7 +73,7 @@ pub struct Snapshot {
 }
 
 impl Snapshot {
-    /// Replaces what this file holds by what the file holds in `other`.
+    /// Replaces the contents of one simulated file with its contents in `other`.
     pub fn take_file(&mut self, file: u32, other: &Snapshot) {
         if file == STRICT_FILE {
             self.strict = other.strict.clone();
@@ -107,7 +104,7 @@ impl Snapshot {
     }
 }
 
-/// A store in memory.
+/// An in-memory [`Store`] with fault injection.
 pub struct MemoryStore {
     state: Mutex<Content>,
 }
@@ -120,7 +117,7 @@ struct Content {
 }
 
 impl MemoryStore {
-    /// An empty store.
+    /// Creates an empty store.
     pub fn new(incarnation: u64) -> Self {
         MemoryStore {
             state: Mutex::new(Content {
@@ -140,21 +137,20 @@ impl MemoryStore {
         self.state.lock().expect("no code panics under this lock")
     }
 
-    /// Everything that is stored at present.
+    /// Returns a copy of the store's current contents.
     pub fn snapshot(&self) -> Snapshot {
         self.state().stored.clone()
     }
 
-    /// Restores a snapshot, with its incarnation, and opens the store if it was closed. This
-    /// simulates a crash that lost all later changes.
+    /// Restores a snapshot, including its incarnation, and reopens the store. Simulates a crash
+    /// that lost all later writes.
     pub fn restore(&self, snapshot: Snapshot) {
         let mut state = self.state();
         state.stored = snapshot;
         state.closed = false;
     }
 
-    /// Every row that can be read, in the order of partition, table, partition key
-    /// and sort key.
+    /// Returns all readable rows, ordered by partition, table, partition key and sort key.
     pub fn rows(&self) -> Vec<(Partition, ItemKey, Row)> {
         let state = self.state();
         let rows = state.stored.rows.iter();
@@ -162,40 +158,40 @@ impl MemoryStore {
         sound.map(|((partition, key), kept)| (*partition, key.clone(), kept.row.clone())).collect()
     }
 
-    /// One row; none when it is not there or cannot be read.
+    /// Returns a row, or `None` if it is absent or corrupt.
     pub fn row(&self, partition: Partition, key: &ItemKey) -> Option<Row> {
         let state = self.state();
         let kept = state.stored.rows.get(&(partition, key.clone()))?;
         kept.sound().map(|kept| kept.row.clone())
     }
 
-    /// Makes a row unreadable until it is mended; false when there is none.
+    /// Marks a row as corrupt until it is repaired. Returns false if it does not exist.
     pub fn damage(&self, partition: Partition, key: &ItemKey) -> bool {
         let mut state = self.state();
         let kept = state.stored.rows.get_mut(&(partition, key.clone()));
         kept.map(|kept| kept.damaged = true).is_some()
     }
 
-    /// Makes an item of a strict table unreadable until it is written again; false when there is
-    /// none.
+    /// Marks a strict table's item as corrupt until it is overwritten. Returns false if it does not
+    /// exist.
     pub fn damage_strict(&self, group: Partition, key: &ItemKey) -> bool {
         self.state().stored.strict.damage(group, key)
     }
 
-    /// Removes a row, as a write does that was interrupted between its two halves.
+    /// Silently removes a row, simulating a torn write. Returns false if it does not exist.
     pub fn take_away(&self, partition: Partition, key: &ItemKey) -> bool {
         let item = (partition, key.clone());
         self.state().stored.rows.remove(&item).is_some()
     }
 
-    /// The rows that cannot be read, in order.
+    /// Returns the keys of the corrupt rows, in order.
     pub fn damaged(&self) -> Vec<(Partition, ItemKey)> {
         let state = self.state();
         let rows = state.stored.rows.iter();
         rows.filter(|(_, kept)| kept.damaged).map(|(place, _)| place.clone()).collect()
     }
 
-    /// Sets whether the disk is full: changes are refused then, and reads go on.
+    /// Simulates a full disk, which rejects writes but still serves reads.
     #[cfg(test)]
     pub fn set_full(&self, full: bool) {
         self.state().full = full;
@@ -275,7 +271,8 @@ fn corrupt(key: &ItemKey) -> StoreError {
     StoreError::Corrupt(format!("{key:?}: damaged at will"))
 }
 
-/// The row, if there is one. A damaged row is an error.
+/// Passes an optional row through, or counts the corruption and returns an error if the row is
+/// corrupt.
 fn sound_or_corrupt<'a>(
     kept: Option<&'a Kept>,
     key: &ItemKey,
@@ -377,7 +374,8 @@ impl Snapshot {
         let asked = row.as_ref().map(|row| wanted(&row.set, &mutation));
         let known = self.older.find(partition, &asked.unwrap_or_default());
         let (made, outcome, let_go) = apply_knowing(row, &known, mutation);
-        // A peer without the item cannot mend the row, or the item would pass for absent.
+        // A peer's empty state cannot repair a corrupt row, because the item would then appear
+        // absent.
         if mended && made.is_none() {
             return Err(corrupt(&item.1));
         }
@@ -413,8 +411,8 @@ impl Snapshot {
         Ok(StoreReply::Updated(outcome, leaf))
     }
 
-    /// Removes a row if its state is this one. Returns its former leaf, and whether the row is
-    /// gone.
+    /// Removes a row if its state hash is `state`. Returns the Merkle leaf change, if any, and
+    /// whether the row is now absent.
     fn remove_at(
         &mut self,
         item: &(Partition, ItemKey),
@@ -456,7 +454,7 @@ impl Snapshot {
 
 impl Store for MemoryStore {
     fn submit(&self, request: StoreRequest, done: Done) {
-        // The lock is released first, since the answer may lead to the next request.
+        // Release the lock before the callback, which may submit another request.
         let reply = self.state().carry_out(request);
         done(reply);
     }

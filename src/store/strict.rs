@@ -1,7 +1,7 @@
-//! The state that both stores keep for a strict group, and the checks that a commit has to pass.
+//! Raft group state and commit validation, shared by the in-memory and SQLite stores.
 //!
-//! Promises: a [`Commit`] that does not fit is refused whole, before anything of it is done; an
-//! entry is applied once, and in its place.
+//! Guarantees: an invalid [`Commit`] is rejected before any part of it takes effect. Each log entry
+//! is applied exactly once, in order.
 
 use crate::protocol::effect::StoreError;
 use crate::protocol::id::Partition;
@@ -9,31 +9,33 @@ use crate::protocol::strict::apply::Applied;
 use crate::protocol::strict::entry::{Entry, Index, Members};
 use crate::protocol::strict::storage::{Commit, Copied, Lack, Saved, State, Vote};
 
-/// What a store keeps of a group besides its log, its items and its answers.
+/// A Raft group's stored state, excluding its log, items and deduplication table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Group {
     pub vote: Vote,
     /// The replicated state as of the last applied entry.
     pub state: State,
-    /// See `Saved::lack`.
+    /// The state that this member still needs from its peers, or `None` if it has full state.
     pub lack: Option<Lack>,
-    /// See `Commit::number`; 0 if the last one is not known. It is not on the disk.
+    /// Sequence number of the last commit, used to detect gaps after a failed write. Not persisted;
+    /// 0 if unknown.
     pub last_commit: u64,
 }
 
 impl Group {
-    /// A group before its first entry.
+    /// Creates the state of a Raft group with an empty log.
     pub fn founded(members: Members, offset: u64) -> Self {
         Group {
-            // Who joins a group without knowing its members has nothing of it.
+            // An empty membership means that this node is joining an existing group and needs a
+            // full snapshot.
             lack: members.voters.is_empty().then_some(Lack::Everything),
             state: State { members, offset, ..State::default() },
             ..Group::default()
         }
     }
 
-    /// Returns what a starting node needs. `first` is the first index in the log, and `tail` are the
-    /// entries that are not applied yet.
+    /// Returns the group's state for node startup, given its first log index and its unapplied
+    /// entries.
     pub fn saved(&self, group: Partition, first: Index, tail: Vec<Entry>) -> Saved {
         let State { members, offset, forgotten_us, applied, followed, ended, adopted } =
             self.state.clone();
@@ -53,26 +55,28 @@ impl Group {
         }
     }
 
-    /// Takes over what was copied from another member, but for items and answers.
+    /// Installs the group metadata from a snapshot chunk. The caller stores the chunk's items and
+    /// responses.
     pub fn copy(&mut self, copied: &Copied) {
         if let Some((state, _)) = &copied.state {
             self.state.clone_from(state);
         }
         for (table, first) in &copied.followed {
-            // The other member may have forgotten some notes since.
+            // Advance the start of the change feed: the sender may have expired change records
+            // during the transfer.
             let known = self.state.followed.entry(*table).or_insert(*first);
             *known = (*known).max(*first);
         }
         self.lack.clone_from(&copied.lack);
     }
 
-    /// Applies the next entry, see [`State::apply`].
+    /// Applies the next log entry to the replicated state. See [`GroupState::apply`].
     pub fn apply<'e>(&mut self, entry: &'e Entry) -> Applied<'e> {
         self.state.apply(entry, self.lack.as_ref())
     }
 
-    /// Refuses a commit that does not fit the group, whose log ends at `last`. Otherwise the caller
-    /// has to make it, or to read the group anew.
+    /// Checks a commit against the group's state and last log index. On success the caller must
+    /// execute the commit or reload the group.
     pub fn admit(&mut self, commit: &Commit, last: Index) -> Result<(), StoreError> {
         let (group, mut applied) = (commit.group, self.state.applied.0);
         if commit.follows && commit.number != self.last_commit + 1 {
@@ -119,7 +123,7 @@ impl Group {
     }
 }
 
-/// About how many bytes an entry takes.
+/// Returns the approximate size of a Raft log entry in memory.
 pub fn size_bytes(entry: &Entry) -> usize {
     const OVERHEAD_BYTES: usize = 200;
     let writes = entry.command.writes().iter();
@@ -132,7 +136,7 @@ fn unfit(group: Partition, why: &str, index: Index) -> StoreError {
     StoreError::Io(format!("entry {index} of the strict group {group} {why}; nothing was changed"))
 }
 
-/// The error for a group that the store does not have.
+/// Returns the error for a Raft group that is not in this store.
 pub fn unknown(group: Partition) -> StoreError {
     let group = group.0;
     StoreError::Io(format!("this node has no strict group {group}"))

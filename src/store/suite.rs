@@ -1,8 +1,8 @@
-//! One test suite for every store, and helpers for such tests.
+//! Conformance tests that every store implementation must pass, and their helpers.
 //!
-//! Each test is a function of a [`Subject`]; the macro at the end runs all of them for each store.
-//! `suite/agree.rs` compares the stores with each other, and `suite/trees.rs` tests the trees that
-//! follow their changes. Tests of what only SQLite promises are in `sqlite/tests.rs`.
+//! Each test is generic over [`TestStore`], and the `suite!` macro instantiates it for each
+//! implementation. The suite also has differential tests of the two stores and property tests of
+//! Merkle tree maintenance. SQLite-specific tests are in the `sqlite` module.
 
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -82,14 +82,14 @@ macro_rules! tiered_proptest {
 }
 pub(crate) use tiered_proptest;
 
-/// What the tests need of a store beyond the trait.
+/// Inspection and fault injection hooks that the conformance tests need from a store.
 pub trait Subject: Store {
     fn rows_of(&self, partition: Partition) -> Vec<(ItemKey, Row)>;
 
-    /// Makes an existing row unreadable.
+    /// Corrupts an existing row of an eventual table.
     fn damage(&self, partition: Partition, key: &ItemKey);
 
-    /// Does the same to an item of a strict table.
+    /// Corrupts an existing row of a strict table.
     fn damage_strict(&self, group: Partition, key: &ItemKey);
 }
 
@@ -126,9 +126,9 @@ pub fn key(name: &str) -> ItemKey {
     ItemKey::new(TableId(1), name.as_bytes(), None)
 }
 
-/// Submits a request and waits for its answer.
+/// Submits a request and blocks until its reply arrives.
 pub fn ask(store: &(impl Store + ?Sized), request: StoreRequest) -> Result<StoreReply, StoreError> {
-    // Every other read takes the calling thread, where the store allows it.
+    // Alternate between the inline and the queued read path, to cover both.
     static ASKED: AtomicUsize = AtomicUsize::new(0);
     if ASKED.fetch_add(1, Ordering::Relaxed).is_multiple_of(2)
         && let Some(reply) = store.read_now(&request)
@@ -140,7 +140,7 @@ pub fn ask(store: &(impl Store + ?Sized), request: StoreRequest) -> Result<Store
     receive.recv().expect("a request is answered")
 }
 
-/// A blind write of `value`, minted with the epoch if the row has none.
+/// Returns a blind write of `value`. Its dot uses `fresh_epoch` if the row has no epoch yet.
 pub fn write(value: &str, fresh_epoch: u64) -> Mutation {
     write_after(Context::new(), value, fresh_epoch)
 }
@@ -190,7 +190,7 @@ pub fn read(
     })
 }
 
-/// The values of an item, sorted.
+/// Returns the sorted sibling values of an item.
 pub fn values(store: &(impl Store + ?Sized), partition: u32, name: &str) -> Vec<Bytes> {
     let row = read(store, partition, name).expect("reads").unwrap_or_default();
     let mut values: Vec<Bytes> =
@@ -214,7 +214,7 @@ fn drop_hint(store: &impl Store, hint: &Hint, then_drop: Option<StateHash>) -> V
     }
 }
 
-/// A change of an item of partition 0.
+/// Builds the expected Merkle leaf change for an item in partition 0.
 fn change(name: &str, before: Option<StateHash>, after: Option<StateHash>) -> LeafChange {
     LeafChange {
         partition: Partition(0),
@@ -312,7 +312,7 @@ fn replace_is_refused_when_the_state_moved_on(store: &impl Subject) {
     assert_eq!(updated(ask(store, current)), Outcome::Replaced);
     assert_eq!(values(store, 0, "a"), ["folded"]);
     assert_eq!(hints(store, target, 9).len(), 1);
-    // An item that was never written has a state, too.
+    // An absent item can be replaced too, using the hash of the empty sibling set.
     let absent = update(0, "b", replace(SiblingSet::new().hash()), vec![]);
     assert_eq!(updated(ask(store, absent)), Outcome::Replaced);
 }
@@ -331,7 +331,7 @@ fn syncing_twice_changes_nothing(store: &impl Subject) {
 }
 
 fn changes_within_a_batch_see_each_other(store: &impl Subject) {
-    // These are submitted together, and meet in one transaction where the store has any.
+    // Submit the writes together, so that the SQLite store batches them into one transaction.
     let stale = SiblingSet::new().hash();
     let requests = vec![
         update(0, "a", write("one", 1), vec![]),
@@ -355,7 +355,7 @@ fn changes_within_a_batch_see_each_other(store: &impl Subject) {
 
 fn a_malformed_set_is_refused_and_changes_nothing(store: &impl Subject) {
     put(store, 0, "a", "one");
-    // An actor of which no dot was seen.
+    // Encode an invalid causal context: it has an actor with no dots.
     let mut bytes = vec![1];
     bytes.extend_from_slice(&[0; 16]);
     bytes.extend_from_slice(&[0, 0, 0, 0]);
@@ -438,7 +438,7 @@ fn an_answer_may_ask_again(store: Arc<impl Subject>) {
     assert!(matches!(reply, Ok(StoreReply::Row(Some(_)))));
 }
 
-/// A store for one test, with its directory, which is deleted with it.
+/// A store for one test, with the guard of its temporary directory.
 type Made<S> = (Arc<S>, Option<TempDir>);
 
 fn memory() -> Made<MemoryStore> {
@@ -449,7 +449,7 @@ fn sqlite(files: u32) -> Made<SqliteStore> {
     let dir = TempDir::new().expect("a directory");
     let options = Options {
         files: Some(files),
-        // This is so small that nearly every change files some rows.
+        // Use a tiny limit, so that nearly every write triggers deferred indexing.
         max_unfiled_rows: 3,
         ..Options::new(dir.path(), 7)
     };

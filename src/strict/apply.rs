@@ -9,17 +9,19 @@ use super::entry::{Command, Dropped, Entry, Write};
 use super::request::Version;
 use super::storage::{Lack, Saved, State};
 
-/// What a store has to persist for an entry, besides the applied index and the version offset.
+/// The changes that a store must persist for an applied entry, besides the applied index and the
+/// version offset.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Applied<'e> {
-    /// Nothing else.
+    /// The entry requires no further changes in the store.
     Nothing,
-    /// A rarely changing part of the [`State`], such as the membership.
+    /// The entry changed the rarely updated metadata in [`GroupState`], such as the membership.
     Metadata,
-    /// The items and responses of these writes. The first write has this version, and each
-    /// following write the next one.
+    /// The store persists the items and deduplication records of these writes. The writes have
+    /// consecutive versions, starting at the given one.
     Writes(&'e [Arc<Write>], Version),
-    /// The metadata, and the deletion of these items and of their table's change records.
+    /// The store persists the group's metadata, and deletes the listed items and the change records
+    /// of the dropped table.
     Drop(&'e Dropped),
 }
 
@@ -45,8 +47,8 @@ impl<'e> Applied<'e> {
 impl State {
     /// Applies the next committed entry. An entry that was already applied is ignored.
     ///
-    /// `lack` is what the replica's rows are missing. A witness, or a replica that is deleting its
-    /// rows before a snapshot transfer, tracks the state but stores no writes.
+    /// `missing` describes the data that this replica does not have. A witness, or a replica that
+    /// is deleting its rows before a snapshot transfer, tracks the state but stores no writes.
     pub fn apply<'e>(&mut self, entry: &'e Entry, lack: Option<&Lack>) -> Applied<'e> {
         if entry.index <= self.applied.0 {
             return Applied::Nothing;

@@ -1,7 +1,9 @@
-//! What a leader makes of a write of the DynamoDB API, whose condition and update look into the item.
+//! Evaluates DynamoDB API writes, whose condition and update expressions depend on the item's
+//! contents.
 //!
-//! Promises: those of `judge.rs`. What the client is told is remembered with the request's name if it has
-//! [`MAX_REMEMBERED_BYTES`] at most; a longer report comes with the first answer alone, in the place of an item.
+//! The guarantees of [`evaluate`](crate::evaluate) apply. Return values of up to
+//! [`MAX_DEDUP_VALUE_BYTES`] are stored in the deduplication record. Longer ones are sent only in
+//! the first response, wrapped in an item.
 
 use std::panic::catch_unwind;
 
@@ -13,7 +15,8 @@ use super::entry::Change;
 use super::judge::Present;
 use super::request::{Item, MAX_REMEMBERED_BYTES, Verdict};
 
-/// The verdict, the change, and what the first answer shows.
+/// Evaluates a DynamoDB write. Returns the outcome, the change, and the item to include in the
+/// first response.
 pub(super) fn judge(edit: &[u8], present: &Present<'_>) -> (Verdict, Change, Option<Item>) {
     let stored = present.item.map(|item| &item.value[..]);
     let now_us = present.now_us;

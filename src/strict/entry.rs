@@ -1,8 +1,8 @@
-//! What the log of a group holds.
+//! The entries of a Raft group's log.
 //!
-//! Promises: an entry says what came out of a request, and not how, so that members only copy
-//! bytes and never run a module. Variants are only ever added at the end of an enum, because their
-//! place is their number on disk and on the wire.
+//! Invariants: an entry holds the result of a request, not the request, so followers only copy
+//! bytes and never run a module. New enum variants go at the end, because their position is their
+//! tag on disk and on the wire.
 
 use std::hash::{Hash, Hasher};
 use std::sync::Arc;
@@ -14,48 +14,49 @@ use super::derived::Adopted;
 use super::id::{ItemKey, NodeId, TableId};
 use super::request::{Item, Name, Verdict, Version};
 
-/// The place of an entry in its group's log; the first is 1.
+/// A Raft log index. The first entry has index 1.
 pub type Index = u64;
 
-/// The number of a leader's time in office. Each term has one leader at most.
+/// A Raft term. Each term has at most one leader.
 pub type Term = u64;
 
-/// A node in the life of its strict store. A life is a random number that a store draws when it is
-/// made, so a node that lost its disk is another member.
+/// A member of a Raft group: a node and its store id. The store id is chosen at random when the
+/// store is created, so a node that lost its disk is a different member.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
     pub life: u64,
 }
 
-/// Who belongs to a group.
+/// The membership configuration of a Raft group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Members {
-    /// A majority of them decides.
+    /// The voting members. A majority of them forms a quorum.
     pub voters: Vec<Member>,
-    /// The voters before the present change. A majority of them is needed as well until the change
-    /// is complete; empty while none is under way.
+    /// The previous voters during joint consensus (thesis §4.3), of whom a majority is also
+    /// required. Empty otherwise.
     pub outgoing: Vec<Member>,
-    /// These members get the log, and do not count: they are new, or away for a while.
+    /// Non-voting members that receive the log: new members, and members that are temporarily down.
     pub learners: Vec<Member>,
-    /// Those of the above that keep the log alone, each with the vote of a member that is away. They
-    /// have no items. A voter that is also a learner gets these to become a whole member.
+    /// The members that store only the log and no items, each voting in place of a member that is
+    /// down. A witness listed as both voter and learner is receiving the items to become a full
+    /// replica.
     pub logs: Vec<Member>,
 }
 
 impl Members {
-    /// These voters, and nobody else.
+    /// Creates a membership that consists of these voters only.
     pub fn of(voters: Vec<Member>) -> Self {
         Members { voters, ..Members::default() }
     }
 
-    /// All members, some perhaps twice.
+    /// Returns all members. A member with several roles appears more than once.
     pub fn all(&self) -> impl Iterator<Item = Member> {
         let Members { voters, outgoing, learners, logs: _ } = self;
         voters.iter().chain(outgoing).chain(learners).copied()
     }
 
-    /// Whether these are the same members in the same roles, in any order.
+    /// Returns true if both memberships have the same voters, learners and witnesses, in any order.
     pub fn are(&self, others: &Members) -> bool {
         let same = |ours: &[Member], theirs: &[Member]| {
             ours.len() == theirs.len() && ours.iter().all(|member| theirs.contains(member))
@@ -65,14 +66,14 @@ impl Members {
             && same(&self.logs, &others.logs)
     }
 
-    /// Whether this member has no items, and shall have none.
+    /// Returns true if the member is a witness that is not being promoted to a full replica.
     pub fn keeps_log_alone(&self, member: Member) -> bool {
         let gets_items = self.voters.contains(&member) && self.learners.contains(&member);
         self.logs.contains(&member) && !gets_items
     }
 }
 
-/// One entry of a log.
+/// A Raft log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub term: Term,
@@ -81,7 +82,8 @@ pub struct Entry {
 }
 
 impl Entry {
-    /// The first end of an item that it writes.
+    /// Returns the earliest expiry time of the items that the entry writes, or `None` if none has a
+    /// TTL.
     pub fn ends_us(&self) -> Option<u64> {
         let writes = self.command.writes().iter();
         writes.filter_map(|write| write.change.ends_us()).min()
@@ -89,7 +91,7 @@ impl Entry {
 }
 
 impl Command {
-    /// The writes that it brings, in the order of their versions.
+    /// Returns the command's writes in version order.
     pub fn writes(&self) -> &[Arc<Write>] {
         match self {
             Command::Write(write) => std::slice::from_ref(write),
@@ -104,14 +106,15 @@ impl Command {
         }
     }
 
-    /// By how much it raises the versions that follow: each of its writes has its own.
+    /// Returns how much the command increases the version offset. Each write after the first uses
+    /// one extra version.
     pub fn raises(&self) -> u64 {
         (self.writes().len() as u64).saturating_sub(1)
     }
 }
 
 impl Change {
-    /// The end of the item that it makes, if that ends.
+    /// Returns the expiry time of the written item, or `None` if no item with a TTL is written.
     pub fn ends_us(&self) -> Option<u64> {
         match self {
             Change::Put { ends_us, .. } => *ends_us,
@@ -120,7 +123,7 @@ impl Change {
         }
     }
 
-    /// How many bytes of values it has.
+    /// Returns the size of the written value and data type state, in bytes.
     pub fn value_bytes(&self) -> usize {
         let (value, state) = match self {
             Change::Put { value, state, .. } => (value, state),
@@ -131,91 +134,97 @@ impl Change {
     }
 }
 
-/// Entries of one group with the same term and index are the same, as each term has one leader.
+/// Hashes only term and index, which identify an entry within its group (Log Matching, thesis
+/// §3.5).
 impl Hash for Entry {
     fn hash<H: Hasher>(&self, state: &mut H) {
         (self.term, self.index).hash(state);
     }
 }
 
-/// What an entry does.
+/// The state machine command in a log entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Command {
-    /// The first entry of a term. A leader serves nobody before it is committed.
+    /// The first entry of a term. A leader serves no requests until this entry is committed (thesis
+    /// §6.4).
     Begin,
-    /// The group has these members as soon as a member has this entry, committed or not.
+    /// Changes the membership. Takes effect on each member when appended, even before it is
+    /// committed (thesis §4.1).
     Members(Members),
-    /// The outcome of a request that changed an item, or that must be remembered.
+    /// The result of a request that changed an item or needs a deduplication record.
     Write(Arc<Write>),
-    /// The group forgets its answers to requests that were first sent before this time, and refuses
-    /// those requests from now on.
+    /// Expires the deduplication records of requests first sent before this time. Retries of those
+    /// requests are rejected from then on.
     Forget { before_us: u64 },
-    /// From now on the group notes which items of this table change.
+    /// Starts recording which items of this table change, for the change feed.
     Follow(TableId),
-    /// From now on every version exceeds the index of its entry by this much, which is more than
-    /// before: an item came back with a version that the group had not reached.
+    /// Increases the offset between log indexes and item versions, because a restored item has a
+    /// version that the group has not reached.
     Raise { offset: u64 },
-    /// Writes of several items, each with a version of its own: the outcome of a transaction within the
-    /// group, or a write with the rows that are derived from it.
+    /// Atomic writes with consecutive versions: a single-group transaction, or a write with its
+    /// history and index rows.
     Together(Vec<Arc<Write>>),
-    /// A table was deleted.
+    /// Marks a table as dropped and deletes a batch of its items.
     Drop(Arc<Dropped>),
-    /// From now on the group derives this from the writes of a table.
+    /// Sets the history and index definitions that apply to later writes of a table.
     Adopt(Arc<Adopted>),
 }
 
-/// What goes of a table that was deleted. The group takes no requests for it any more.
+/// One batch of deletions for a dropped table. The group rejects all later requests for the table.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Dropped {
     pub table: TableId,
-    /// When the leader logged this, in microseconds since the Unix epoch.
+    /// When the leader proposed the entry, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// These items go with this entry.
+    /// The keys of the items that this entry deletes.
     pub keys: Vec<ItemKey>,
-    /// Whether the group has no others of the table.
+    /// True if the group holds no further items of the table.
     pub is_last: bool,
 }
 
-/// The outcome of a client's write.
+/// The evaluated result of a write request, as stored in the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Write {
     pub key: ItemKey,
     pub change: Change,
-    /// When the leader decided it, in microseconds since the Unix epoch.
+    /// When the leader evaluated the write, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// The answer for the same request when it comes again.
+    /// The record from which retries of the request get their response.
     pub answer: Answer,
 }
 
-/// What becomes of an item.
+/// The effect of a write on its item.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// It stays as it is: the request was refused, and the refusal is remembered.
+    /// Leaves the item unchanged, for example when only a rejection is recorded for deduplication.
     Keep,
-    /// It has this value now. Its version follows from the entry's index.
+    /// Sets the item's value. The version is derived from the log index.
     Put {
         value: Bytes,
         content_type: Arc<str>,
-        /// When it ends, in microseconds since the Unix epoch; none if it does not end.
+        /// The expiry time in microseconds since the Unix epoch, or `None` if the item has no TTL.
         ends_us: Option<u64>,
-        /// See [`Item::state`](super::request::Item::state).
+        /// The data type's internal state, see [`Item::state`](super::request::Item::state).
         state: Option<Bytes>,
     },
-    /// It is gone.
+    /// Deletes the item.
     Delete,
-    /// It is gone, because its time is over.
+    /// Deletes the item because its TTL has expired.
     End,
-    /// It is as in a backup, with that version.
+    /// Stores the item as given, including its version. Used for restores and to resolve write
+    /// intents.
     Restore(Box<Item>),
 }
 
 impl Write {
-    /// Its answer, if the group keeps that: no client sends a derived row again.
+    /// Returns the deduplication record to store, or `None` for internal writes, which no client
+    /// retries.
     pub fn remembered(&self) -> Option<&Answer> {
         (self.answer.sent_us != 0).then_some(&self.answer)
     }
 
-    /// What it makes of its item, which gets this version; the outer none if it stays as it is.
+    /// Returns the item after this write at `version`: `Some(None)` if it is deleted, and `None` if
+    /// it is unchanged.
     pub fn made(&self, version: Version) -> Option<Option<Item>> {
         match &self.change {
             Change::Keep => None,
@@ -233,11 +242,12 @@ impl Write {
     }
 }
 
-/// What a group remembers of a request.
+/// An entry of the deduplication table: the outcome of a request, kept for retries (thesis §6.3).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Answer {
     pub name: Name,
-    /// A hash of what was asked, which tells a repetition from another request of the same name.
+    /// A hash of the request's contents, which distinguishes a retry from a different request with
+    /// the same id.
     pub digest: u64,
     /// When the request was first sent, in microseconds since the Unix epoch.
     pub sent_us: u64,

@@ -1,14 +1,13 @@
-//! Checks what clients saw of one item: whether one order of all requests explains every answer.
+//! Linearizability checker for the client-observed history of one item.
 //!
-//! The order must respect real time: what was answered before another request began comes before
-//! it. As every promise of strict tables is about single items, each item is checked on its own.
+//! The checker searches for a total order that explains every response and respects real time: an
+//! operation that completed before another was invoked comes first. Linearizability is a local
+//! property, so each item is checked separately.
 //!
-//! The method is Wing and Gong's (*Testing and Verifying Concurrent Objects*, 1993): take one
-//! request after the other into the order, whichever may be next, and go back where that leads
-//! nowhere, but never twice into the same state (Lowe, 2017). Versions make it fast: the changes
-//! that anybody saw have a known order, so there is a choice only where writes without an answer
-//! may or may not have happened. Of several that would do, the one is taken that fits fewest other
-//! places.
+//! The algorithm is Wing and Gong's backtracking search (*Testing and Verifying Concurrent
+//! Objects*, 1993), with memoization of visited states (Lowe, 2017). Versions fix the order of all
+//! observed writes, so the search branches only on indeterminate writes, which got no response. If
+//! several of these fit, it greedily picks the most constrained one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -22,19 +21,19 @@ mod naive;
 #[cfg(test)]
 mod tests;
 
-/// A request as its client knows it. Times are on one clock, in any unit.
+/// One operation as its client observed it. All times come from one clock, in any unit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
-    /// What explanations call the client.
+    /// The client's name, for violation reports.
     pub client: String,
-    /// When it was sent. For a stale read: 0, as it may show any earlier state.
+    /// When the request was sent. 0 for a stale read, which may return any earlier state.
     pub begun: u64,
     pub ask: Asked,
-    /// When the answer came, and which; none if nobody knows what became of the request.
+    /// The completion time and the response, or `None` if the outcome is unknown.
     pub answer: Option<(u64, Told)>,
 }
 
-/// What a client asked.
+/// The request of an operation in a checked history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Asked {
     Get,
@@ -42,24 +41,25 @@ pub enum Asked {
     Delete { condition: Condition },
 }
 
-/// What a client was told.
+/// The response of an operation in a checked history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Told {
-    /// To a read: the item, if there was one.
+    /// The version and value that a read returned, or `None` if the item did not exist.
     Item(Option<(Version, Bytes)>),
-    /// To a write.
+    /// The outcome of a write.
     Verdict(Verdict),
 }
 
-/// These answers contradict each other.
+/// A minimal set of operations that is not linearizable.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub struct Impossible {
-    /// In the order in which they began. Each is needed: without its answer, an order exists.
+    /// The operations in invocation order. Removing any one response makes the history
+    /// linearizable.
     pub operations: Vec<Operation>,
 }
 
-/// Looks for an order of the operations on one item, which did not exist at first. If there is
-/// none, says which few answers contradict each other.
+/// Checks that the operations on one initially absent item are linearizable. Returns a minimal
+/// counterexample if they are not.
 pub fn check(operations: &[Operation]) -> Result<(), Impossible> {
     let mut kept = operations.to_vec();
     kept.sort_by_key(|operation| operation.begun);
@@ -76,7 +76,7 @@ pub fn check(operations: &[Operation]) -> Result<(), Impossible> {
     Err(Impossible { operations: kept })
 }
 
-/// Finds the first moment at which no order explains what was answered by then.
+/// Truncates the history to its shortest prefix that is not linearizable.
 fn forget_the_later(operations: &mut Vec<Operation>) {
     let mut ends: Vec<u64> = operations.iter().filter_map(Operation::ended).collect();
     ends.sort_unstable();
@@ -93,7 +93,7 @@ fn forget_the_later(operations: &mut Vec<Operation>) {
     }
 }
 
-/// Takes away answers, many at once and then fewer, as long as there still is no order.
+/// Removes responses in ever smaller chunks, as long as the history remains non-linearizable.
 fn forget_the_needless(operations: &mut Vec<Operation>) {
     let mut many = operations.len().div_ceil(2);
     loop {
@@ -124,7 +124,8 @@ impl Operation {
         self.answer.as_ref().map(|(ended, _)| *ended)
     }
 
-    /// The same if its client never heard an answer; none if that says nothing at all.
+    /// Returns the operation as if its response was lost, or `None` for reads and rejected writes,
+    /// which then constrain nothing.
     fn without_answer(&self) -> Option<Operation> {
         let may_change = !matches!(
             (&self.ask, &self.answer),
@@ -134,7 +135,7 @@ impl Operation {
         may_change.then(|| Operation { answer: None, ..self.clone() })
     }
 
-    /// The value that a read showed.
+    /// Returns the value that a read returned, or `None` for writes and absent items.
     fn seen(&self) -> Option<&Bytes> {
         match &self.answer {
             Some((_, Told::Item(Some((_, value))))) => Some(value),
@@ -150,54 +151,55 @@ impl Operation {
     }
 }
 
-/// A change that somebody saw, so its place among the others is known.
+/// A write whose version some client observed, which fixes its position in the order.
 #[derive(Clone, Copy)]
 struct Step<'a> {
     version: Version,
-    /// The operation that was told that it made this version.
+    /// The index of the write operation that was acknowledged with this version, if any.
     by: Option<usize>,
-    /// The value, if a read showed it.
+    /// The written value, if a read returned it.
     value: Option<&'a Bytes>,
 }
 
-/// The item at some moment.
+/// The state of the item at one point of a linearization.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Present {
     Absent,
-    /// The value of this step.
+    /// The item holds the value of the observed write with this index.
     Step(usize),
-    /// The value of a write that nobody saw: its version is between those of two steps.
+    /// The item holds a value that no client observed. Its version lies between those of two
+    /// observed writes.
     Unseen,
 }
 
-/// How far an order got.
+/// A partial linearization.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct State {
-    /// All answered operations before this one are in the order,
+    /// All completed operations before this position are linearized.
     first: usize,
-    /// and these after it.
+    /// The positions after `first_pending` that are also linearized.
     others: BTreeSet<usize>,
-    /// The next change that somebody saw.
+    /// The index of the next observed write to linearize.
     step: usize,
     present: Present,
-    /// The operations without an answer that are in the order.
+    /// The indeterminate operations (those without a response) that are linearized.
     unanswered: BTreeSet<usize>,
 }
 
 struct Search<'a> {
     operations: &'a [Operation],
-    /// Those with an answer.
+    /// The indexes of the operations that got a response.
     answered: Vec<usize>,
     steps: Vec<Step<'a>>,
-    /// The writes without an answer: puts by their value, and deletions.
+    /// The indexes of the puts that got no response, by value. `deletions` lists such deletes.
     puts: BTreeMap<&'a Bytes, Vec<usize>>,
     deletions: Vec<usize>,
-    /// The puts without an answer that no read needs for the value that it showed.
+    /// The indeterminate puts that are not required to explain the value of any read.
     spare: Vec<usize>,
 }
 
 impl<'a> Search<'a> {
-    /// The operations are in the order of their beginnings.
+    /// Prepares a search. `operations` must be sorted by invocation time.
     fn new(operations: &'a [Operation]) -> Self {
         let mut steps: Vec<Step<'a>> = Vec::new();
         let mut shown: BTreeMap<Version, Option<&Bytes>> = BTreeMap::new();
@@ -260,8 +262,9 @@ impl<'a> Search<'a> {
         false
     }
 
-    /// Takes all reads and refusals that the present state explains: that is never too early.
-    /// Returns when the first of the remaining operations ended: what began later must wait.
+    /// Linearizes all reads and rejections that match the current state, which is always safe.
+    /// Returns the earliest completion time of the remaining operations; an operation invoked later
+    /// cannot be next.
     fn observe(&self, state: &mut State) -> u64 {
         loop {
             let mut horizon = u64::MAX;
@@ -296,7 +299,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether the present state is what a read or a refusal says.
+    /// Returns true if the operation is a read or a rejected write whose response matches the
+    /// register state.
     fn explains(&self, present: Present, operation: &Operation) -> bool {
         let is_absent = present == Present::Absent;
         match &operation.answer {
@@ -324,7 +328,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The value that a step gave the item, if it is known.
+    /// Returns the value of an observed write, or `None` if it is unknown.
     fn value(&self, step: usize) -> Option<&Bytes> {
         let step = self.steps[step];
         match step.by.map(|by| &self.operations[by].ask) {
@@ -333,7 +337,8 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// Whether a write could be carried out on the present state, before the given step.
+    /// Returns true if the write would succeed in this register state, just before the observed
+    /// write with index `before`.
     fn allows(&self, present: Present, before: usize, operation: &Operation) -> bool {
         let is_absent = present == Present::Absent;
         let is_possible = !is_absent || matches!(operation.ask, Asked::Put { .. });
@@ -350,7 +355,8 @@ impl<'a> Search<'a> {
         is_possible && holds
     }
 
-    /// Whether one of these versions may belong to a write that nobody saw, just before the step.
+    /// Returns true if one of the versions could belong to an unobserved write just before the
+    /// observed write with index `before`.
     fn names_unseen(&self, versions: &[Version], before: usize) -> bool {
         let lower = before.checked_sub(1).map(|last| self.steps[last].version);
         let upper = self.steps.get(before).map(|next| next.version);
@@ -358,7 +364,8 @@ impl<'a> Search<'a> {
         versions.iter().any(fits)
     }
 
-    /// The state after the next change that somebody saw, if that one can be next.
+    /// Returns the state after the next observed write, or `None` if that write cannot be
+    /// linearized next.
     fn next_step(&self, mut state: State, horizon: u64) -> Option<State> {
         let step = self.steps.get(state.step)?;
         let last = state.step.checked_sub(1).map(|last| self.steps[last].version);
@@ -386,7 +393,8 @@ impl<'a> Search<'a> {
         Some(state)
     }
 
-    /// Adds the states after a change that nobody saw, where that can explain what comes next.
+    /// Pushes the states that follow an unobserved put or delete, where such a write could explain
+    /// the next operation.
     fn unseen_changes(&self, state: &State, horizon: u64, open: &mut Vec<State>) {
         let writers = self.next_writers(state, horizon);
         let is_allowed = |present| {
@@ -403,7 +411,8 @@ impl<'a> Search<'a> {
             after.unanswered.insert(deletion);
             open.push(after);
         }
-        // The only one that can have made the next change is not the one before it.
+        // A put that is the only candidate for the next observed write cannot also precede that
+        // write.
         let is_free = |put: &&usize| writers.len() > 1 || !writers.contains(put);
         let puts = self.spare.iter().filter(is_free);
         if is_blocked
@@ -417,7 +426,7 @@ impl<'a> Search<'a> {
         }
     }
 
-    /// The operations that may have made the next change that somebody saw.
+    /// Returns the operations that could have produced the next observed write.
     fn next_writers(&self, state: &State, horizon: u64) -> Vec<usize> {
         let Some(step) = self.steps.get(state.step) else {
             return Vec::new();
@@ -435,7 +444,7 @@ impl<'a> Search<'a> {
         puts.into_iter().filter(can_be).copied().collect()
     }
 
-    /// Whether an operation that can be next was told that there is no item.
+    /// Returns true if an operation that can be linearized next found the item absent.
     fn misses_absence(&self, state: &State, horizon: u64) -> bool {
         let rest = self.answered.iter().enumerate().skip(state.first);
         rest.map(|(place, index)| (place, &self.operations[*index]))
@@ -445,7 +454,8 @@ impl<'a> Search<'a> {
             })
     }
 
-    /// Of some writes without an answer, the one that can be next and fits fewest other places.
+    /// Picks the indeterminate write with the strictest condition among those that can be next.
+    /// Returns `None` if none can.
     fn choose<'b>(
         &self,
         state: &State,
@@ -468,7 +478,7 @@ impl<'a> Search<'a> {
 }
 
 impl State {
-    /// Takes an answered operation into the order.
+    /// Adds a completed operation to the linearization.
     fn take(&mut self, place: usize) {
         self.others.insert(place);
         while self.others.remove(&self.first) {
@@ -523,7 +533,7 @@ impl fmt::Display for Operation {
     }
 }
 
-/// The beginning of a value, in quotes.
+/// Returns the first bytes of a value, escaped and quoted.
 fn brief(value: &Bytes) -> String {
     const SHOWN: usize = 24;
     let dots = if value.len() > SHOWN { "..." } else { "" };

@@ -1,4 +1,4 @@
-//! Rows, lists and change records of the in-memory stores that tests and the simulator use.
+//! Rows, range scans and change records of the in-memory stores that tests and the simulator use.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,18 +11,18 @@ use super::storage::{Fate, Followings, Note};
 /// The rows of one group in an in-memory store.
 #[derive(Debug)]
 pub struct Rows<'r> {
-    /// The items.
+    /// The group's items, by key.
     pub items: &'r mut BTreeMap<ItemKey, Item>,
     /// The deduplication table.
     pub answers: &'r mut BTreeMap<Name, Answer>,
     /// The keys of corrupt items. Overwriting or deleting an item repairs it.
     pub damaged: &'r mut BTreeSet<ItemKey>,
-    /// The change records.
+    /// The change records that back the change feed.
     pub notes: &'r mut Notes,
 }
 
 impl Rows<'_> {
-    /// Stores the result of an applied entry. `followed` are the tables whose changes are tracked.
+    /// Stores the result of an applied entry. Changes are recorded for `tracked_tables` only.
     pub fn store(&mut self, applied: Applied<'_>, followed: &Followings) {
         if let Applied::Drop(dropped) = applied {
             for key in &dropped.keys {
@@ -50,7 +50,7 @@ impl Rows<'_> {
     }
 }
 
-/// Reads a list.
+/// Executes a range scan over `items` and returns one page.
 pub fn list(items: &BTreeMap<ItemKey, Item>, listing: &Listing) -> Listed {
     let all = listing.range.of(items);
     let all = all.map(|(key, item)| (key.clone(), item.clone()));
@@ -60,12 +60,12 @@ pub fn list(items: &BTreeMap<ItemKey, Item>, listing: &Listing) -> Listed {
     }
 }
 
-/// The last change of each item, of those tables whose changes a group notes.
+/// The latest change record of each item, for the tables whose changes a group tracks.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Notes(BTreeMap<ItemKey, Note>);
 
 impl Notes {
-    /// Notes what a write did, if the group notes the changes of its table.
+    /// Records a write, if it changed an item of a tracked table.
     pub fn take(&mut self, followed: &Followings, write: &Write, at: Version) {
         if write.change == Change::Keep || !followed.contains_key(&write.key.table()) {
             return;
@@ -74,17 +74,17 @@ impl Notes {
         self.0.insert(note.key.clone(), note);
     }
 
-    /// Forgets all notes of a table.
+    /// Deletes all change records of a table.
     pub fn forget(&mut self, table: TableId) {
         self.0.retain(|key, _| key.table() != table);
     }
 
-    /// All notes, for another member.
+    /// Returns all change records, for a snapshot transfer.
     pub fn all(&self) -> Vec<Note> {
         self.0.values().cloned().collect()
     }
 
-    /// Takes over notes of another member, but for items that changed since.
+    /// Merges change records from a snapshot, keeping local records that are newer.
     pub fn copy(&mut self, notes: impl IntoIterator<Item = Note>) {
         for note in notes {
             let known = self.0.get(&note.key);
@@ -94,7 +94,8 @@ impl Notes {
         }
     }
 
-    /// Reads changes, see `StrictRequest::Changes`. The items are as after `applied`.
+    /// Reads a batch of changes for `StrictStoreRequest::ReadChanges`. `items` is the state at
+    /// version `applied`. Returns `None` if some changes after the cursor are not retained.
     pub fn read(
         &self,
         items: &BTreeMap<ItemKey, Item>,

@@ -1,8 +1,8 @@
-//! Decides what a request makes of an item's present state.
+//! Evaluates a request against the current state of its item.
 //!
-//! Promises: a request whose answer is remembered is not carried out again, and one whose answer
-//! may be forgotten is not carried out at all. Nothing here changes anything: what came out has to
-//! be logged first.
+//! Guarantees: a request with a deduplication record is not executed again, and a request whose
+//! record may have expired is rejected. Evaluation has no side effects; the caller must log the
+//! result.
 
 use std::sync::Arc;
 
@@ -17,84 +17,84 @@ use super::sabotage::{Variant, broken};
 use super::transactions::claim::Claim;
 use super::transactions::{Decision, Step, judging};
 
-/// For how long a group remembers its answers at least, from the time at which a request was first
-/// sent: longer than clients go on sending again.
+/// The minimum retention of a deduplication record, measured from the request's first attempt.
+/// Longer than clients keep retrying.
 pub const REMEMBERED_US: u64 = 10 * 60 * 1_000_000;
 
-/// How far versions may be ahead of the time, in microseconds: they begin with the time at which
-/// strict tables began, and clocks may be wrong.
+/// How far versions may be ahead of the clock, in microseconds. Versions start at the bootstrap
+/// timestamp, and clocks may be wrong.
 pub const AHEAD_US: u64 = 3_600 * 1_000_000;
 
-/// What a request meets at its group's leader.
+/// The leader's state against which a request is evaluated.
 #[derive(Clone, Debug)]
 pub struct Present<'a> {
-    /// The newest state of the item, committed or not.
+    /// The latest state of the item, including uncommitted writes.
     pub item: Option<&'a Item>,
-    /// Whether the item's time is over.
+    /// True if the item's TTL has expired.
     pub is_over: bool,
-    /// What is remembered under the request's name.
+    /// The deduplication record for the request id, if there is one.
     pub answer: Option<&'a Answer>,
-    /// Answers to what was first sent before this time may be forgotten.
+    /// Deduplication records of requests first sent before this time may have expired.
     pub forgotten_us: u64,
     pub now_us: u64,
-    /// The version that the item gets if it changes now.
+    /// The version that the item gets if this request changes it.
     pub next: Version,
-    /// What the table's data type made of the operation, if it has carried it out.
+    /// The result of the request's operation, if the table's module has already run it.
     pub ran: Option<&'a Ran>,
-    /// Whether nothing was heard of a transaction's coordinator for so long that others may end it.
+    /// True if the transaction's coordinator has sent no heartbeat for so long that the transaction
+    /// may be aborted.
     pub is_silent: bool,
 }
 
-/// What a data type made of an operation.
+/// The result of running an operation in a data type module, with the item version it was based on.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Ran {
-    /// The version of the item whose state it worked on; none if there was no item.
+    /// The version of the item that the operation ran on, or `None` if the item did not exist.
     pub on: Option<Version>,
     pub made: Made,
 }
 
-/// What came out.
+/// The result of running an operation in a data type module.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Made {
     Item {
-        /// What clients see.
+        /// The new value as clients read it.
         value: Bytes,
         content_type: Arc<str>,
-        /// What the data type works on, if that is something else.
+        /// The data type's internal state, if it differs from the value.
         state: Option<Bytes>,
     },
-    /// The data type refuses the operation. `is_wrong`: whatever the state is.
+    /// The data type rejected the operation. `is_invalid` means that it would do so in any state.
     Refused { why: Arc<str>, is_wrong: bool },
-    /// It could not work.
+    /// The module failed or could not be run.
     Failed(Refusal),
 }
 
-/// What comes out of a request.
+/// The result of evaluating a request: the leader's next step.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Outcome {
-    /// This has to be logged, and counts when it is committed. `present` is the item that stood in
-    /// the way, if the request is refused.
+    /// Propose the write, and respond once it is committed. `returned_item` goes into the response,
+    /// for example the item that failed the condition.
     Log { write: Write, present: Option<Item> },
-    /// Nothing has to be logged. It counts when everything that was looked at is committed, and the
-    /// leader was still the leader.
+    /// Respond without a log entry, once the state that was read is committed and leadership is
+    /// confirmed.
     Told(Response),
-    /// The table's data type has to carry out the operation on the present item first.
+    /// The table's data type module must first run the operation on the current item.
     Run,
-    /// The group's versions have to rise above this one first, which the item has had.
+    /// The group must first raise its versions above this version of a restored item.
     Behind(Version),
-    /// The item's time is over: its end has to be logged first, and the request to be judged after
-    /// it.
+    /// The item has expired. The leader must log its deletion and then evaluate the request again.
     Ended,
-    /// A transaction has the item: the request has to wait until the claim is gone.
+    /// The item has a write intent. The request must wait until the intent is resolved.
     Claimed(Box<Claim>),
-    /// The claims of this transaction have to be replaced first.
+    /// The transaction record cannot expire until the transaction's write intents are resolved.
     Unreleased(Box<Decision>),
-    /// The group has to forget its answers to what was first sent before this time first, in
-    /// microseconds since the Unix epoch.
+    /// The group must first expire the deduplication records of requests first sent before this
+    /// time, in microseconds since the Unix epoch.
     Remembered { until_us: u64 },
 }
 
-/// Decides what becomes of a request.
+/// Evaluates a request and returns the leader's next step.
 pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
     let attempt = &request.attempt;
     let ask = &request.ask;
@@ -129,7 +129,8 @@ pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
         Ok(written) => written,
         Err(outcome) => return *outcome,
     };
-    // An edit that is done is remembered even if it changes nothing: the same at a later moment might.
+    // A successful DynamoDB write gets a deduplication record even if it changes nothing, because a
+    // later retry might change the item.
     let is_done_edit = matches!(ask, Ask::Edit(_)) && !verdict.is_refusal();
     let needs_no_log = !is_done_edit && (attempt.is_first || broken(Variant::RefusalNotKept));
     if change == Change::Keep && needs_no_log {
@@ -146,7 +147,8 @@ pub fn judge(request: &Request, present: &Present<'_>) -> Outcome {
     }
 }
 
-/// The verdict on a write, its change, and the item that its first answer shows; or what has to be done first.
+/// Returns a write's outcome, its change, and the item for its first response. `Err` holds a step
+/// that the leader must take instead.
 fn written(
     ask: &Ask,
     present: &Present<'_>,
@@ -157,7 +159,7 @@ fn written(
         (_, None) => change(ask, present)?,
     };
     let shown = match (ask, &verdict) {
-        // A picture wants to see the item.
+        // An unconditional check comes from a read-only transaction, which needs the item.
         (Ask::Check { condition: Condition::None }, _) | (_, Verdict::Unmet { .. }) => {
             present.item.cloned()
         }
@@ -167,7 +169,8 @@ fn written(
     Ok((verdict, change, shown))
 }
 
-/// What a write makes of the item, now that its condition holds; or what has to be done first.
+/// Computes the change for a write whose condition holds. `Err` holds a step that the leader must
+/// take instead.
 fn change(ask: &Ask, present: &Present<'_>) -> Result<(Verdict, Change), Box<Outcome>> {
     let before = present.item;
     match ask {
@@ -196,7 +199,7 @@ fn change(ask: &Ask, present: &Present<'_>) -> Result<(Verdict, Change), Box<Out
     }
 }
 
-/// What comes of an item of a backup.
+/// Evaluates the restore of an item from a backup.
 fn restored(
     item: &Item,
     keeps_version: bool,
@@ -206,7 +209,7 @@ fn restored(
     if !keeps_version {
         item.version = present.next;
     } else if item.version >= present.next && item.version.0 <= present.now_us + AHEAD_US {
-        // The next change of the item would have a lower version.
+        // Without a version bump, the item's next write would get a lower version.
         return Err(Box::new(Outcome::Behind(item.version)));
     } else if item.version >= present.next {
         let why = format!(
@@ -221,7 +224,7 @@ fn restored(
     Ok((Verdict::Done { version }, Change::Restore(Box::new(item))))
 }
 
-/// What comes of an operation that the data type has carried out on the present item.
+/// Converts the module's result for an operation into a write outcome and a change.
 fn operated(
     ran: &Ran,
     ends: Ends,
@@ -253,7 +256,8 @@ fn operated(
     }
 }
 
-/// The item that an operation made, for its first answer.
+/// Returns the item that an operation produced, for its first response, or `None` for other
+/// requests.
 fn made(ask: &Ask, version: Version, change: &Change) -> Option<Item> {
     match (ask, change) {
         (Ask::Operate { .. }, Change::Put { value, content_type, ends_us, .. }) => Some(Item {
@@ -268,12 +272,13 @@ fn made(ask: &Ask, version: Version, change: &Change) -> Option<Item> {
     }
 }
 
-/// What to say to a write that is not new; none if it may be.
+/// Returns the response for a write that is a duplicate or too old to deduplicate, or `None` if the
+/// write may be executed.
 pub(super) fn known(attempt: &Attempt, present: &Present<'_>) -> Option<Response> {
     if let Some(answer) = present.answer {
         return Some(repeated(attempt, answer));
     }
-    // A request without a time is taken as one that is as old as any that must be remembered.
+    // A request without a timestamp is assumed to be as old as the retention period.
     let sent_us = match attempt.sent_us {
         0 => present.now_us.saturating_sub(REMEMBERED_US),
         sent_us => sent_us,
@@ -282,7 +287,6 @@ pub(super) fn known(attempt: &Attempt, present: &Present<'_>) -> Option<Response
     is_forgotten.then_some(Response::Refused(Refusal::OutcomeForgotten))
 }
 
-/// What the group remembers of a request.
 pub(super) fn remember(attempt: &Attempt, verdict: Verdict, now_us: u64) -> Answer {
     Answer {
         name: attempt.name,
@@ -295,7 +299,7 @@ pub(super) fn remember(attempt: &Attempt, verdict: Verdict, now_us: u64) -> Answ
     }
 }
 
-/// What to say to a request whose name is known.
+/// Returns the recorded response to a retry, or a rejection if a different request reuses the id.
 fn repeated(attempt: &Attempt, answer: &Answer) -> Response {
     if attempt.digest != answer.digest {
         return Response::Refused(Refusal::KeyReused);
@@ -307,7 +311,7 @@ fn done(present: &Present<'_>) -> Verdict {
     Verdict::Done { version: present.next }
 }
 
-/// Why the condition does not hold; none if it does.
+/// Returns the failure outcome if the condition does not hold, and `None` if it does.
 fn unmet(condition: &Condition, item: Option<&Item>) -> Option<Verdict> {
     let version = item.map(|item| item.version);
     let holds = match condition {
@@ -373,7 +377,7 @@ mod tests {
         }
     }
 
-    /// The verdict, and whether it has to be logged.
+    /// Evaluates a write, and returns its outcome and whether it needs a log entry.
     fn verdict(ask: Ask, item: Option<&Item>, is_first: bool) -> (Verdict, bool) {
         match judge(&request(ask, is_first), &present(item)) {
             Outcome::Log { write, .. } => (write.answer.verdict, true),
@@ -437,7 +441,8 @@ mod tests {
         let mut request = request(put(Condition::None), true);
         request.attempt.sent_us = NOW_US - REMEMBERED_US - 1;
         assert_eq!(judge(&request, &present(None)), forgotten);
-        // Without a time, only if answers had to go early.
+        // A request without a timestamp is rejected only if deduplication records were expired
+        // early.
         request.attempt.sent_us = 0;
         let mut early = present(None);
         assert!(matches!(judge(&request, &early), Outcome::Log { .. }));

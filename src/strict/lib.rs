@@ -1,40 +1,41 @@
-//! Strict tables, without any I/O: how nodes agree on one value for each item.
+//! Strict tables: linearizable key-value storage replicated with Raft, written as state machines
+//! without I/O.
 //!
-//! The items of all strict tables in one partition of the ring belong to one *group*. A group has
-//! *members*, mostly three, of which one is the *leader*. The leader decides each request on the
-//! newest state, and writes what came out into the group's *log*. An entry of the log counts as
-//! soon as a majority of the members has it on disk. Every member applies these entries in their
-//! order, so all hold the same items. This is Raft (Ongaro, *Consensus: Bridging Theory and
-//! Practice*, 2014), with the thesis's names for most things.
+//! Each partition of the ring has one *Raft group*, usually of three members, which holds the items
+//! of all strict tables in that partition. The leader evaluates each request against the latest
+//! state and appends the result, not the request, to the log. An entry is committed once a majority
+//! has persisted it. Every member applies committed entries in log order, so all replicas hold the
+//! same items. "The thesis" in this crate is Ongaro, *Consensus: Bridging Theory and Practice*
+//! (2014).
 //!
-//! As everywhere in the protocol, machines decide and shells act: nothing here does I/O, asks for
-//! the time or makes random numbers.
+//! The state machines take events and return effects, which the node's runtime executes. The
+//! runtime also supplies the time and all random numbers, so tests can run the code
+//! deterministically.
 //!
-//! | file | what is in it |
+//! | module | contents |
 //! | --- | --- |
-//! | [`entry`] | what a log holds: members, writes, remembered answers |
-//! | [`request`] | what clients ask of an item, and what they are told |
-//! | [`storage`] | what a node keeps on disk for its groups, and how it asks for that |
-//! | [`apply`] | applies a committed log entry to the state of a group |
-//! | [`raft`] | the agreement of one group, which knows nothing of items |
-//! | [`judge`] | what a request makes of an item's present state |
-//! | `edits` | the same for writes of the DynamoDB API |
-//! | [`transactions`] | writes to items of several groups, all or none |
-//! | [`derived`] | histories and indexes: rows that follow from writes |
-//! | [`groups`] | all groups of a node: it takes clients' requests and peers' messages |
-//! | [`well_formed`] | validates what peers send, and matches responses to requests |
-//! | [`in_memory`] | rows, lists and change records, for in-memory stores |
-//! | [`history`] | for tests and the simulator: whether one order explains what clients saw of an item |
+//! | [`entry`] | log entries: membership, writes, deduplication records |
+//! | [`request`] | client requests and responses |
+//! | [`storage`] | persistent state and the interface to the store |
+//! | [`apply`] | application of committed entries to a group's state |
+//! | [`raft`] | Raft consensus for one group, independent of items |
+//! | [`evaluate`] | evaluation of a request against an item's current state |
+//! | `edits` | evaluation of DynamoDB API writes |
+//! | [`transactions`] | atomic transactions across groups |
+//! | [`derived`] | table histories and secondary indexes |
+//! | [`groups`] | multi-Raft: all groups of a node, driven by client requests and peer messages |
+//! | [`well_formed`] | validation of peer messages, and matching of responses to requests |
+//! | [`in_memory`] | rows, scans and change records for in-memory stores |
+//! | [`linearizability`] | linearizability checker for tests and the simulator |
 //!
-//! # Promises
+//! # Guarantees
 //!
-//! 1. Every answer, refusals included, is true at one moment between request and answer; these
-//!    moments are in one order for everybody.
-//! 2. What was answered as done survives the loss of a minority of the members' disks, and power
-//!    loss on all of them.
-//! 3. A request is carried out once, however often and wherever it is sent again under its name.
-//!    Once its answer is forgotten, it is refused instead.
-//! 4. The versions of an item only rise.
+//! 1. All responses, including rejections, are linearizable.
+//! 2. An acknowledged write survives the loss of a minority of the members' disks, and power loss
+//!    on all members.
+//! 3. A request is executed at most once, however often and through whichever node it is retried
+//!    with the same request id. Retries are rejected once its deduplication record has expired.
+//! 4. The versions of an item increase monotonically.
 
 pub mod apply;
 pub mod derived;

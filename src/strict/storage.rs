@@ -1,16 +1,16 @@
-//! What a node keeps on disk for its groups, and how the machine asks for it.
+//! The persistent state of a node's Raft groups, and the interface to the store that holds it.
 //!
-//! Promises of every such store: a request is answered exactly once, and changes take effect in the
-//! order in which they were submitted; a [`Commit`] is answered when it is on disk, synced, whatever
-//! the durability of other tables is; all of a commit is there after a crash, or nothing of it. A
-//! read sees every commit that was answered before the read was submitted. What cannot be read is
-//! reported as damaged, never as absent.
+//! Every store guarantees the following. Each request gets exactly one reply, and writes take
+//! effect in submission order. A [`Commit`] is atomic across crashes and is acknowledged only after
+//! fsync, regardless of the durability setting of other tables. A read sees every commit
+//! acknowledged before the read was submitted. Unreadable data is reported as corrupt, never as
+//! absent.
 //!
-//! The store gathers the commits that wait and makes one transaction of them.
+//! The store batches waiting commits into one transaction (group commit).
 //!
-//! A commit that failed changed nothing, and the store refuses those that [follow](Commit::follows)
-//! it. It also refuses what would leave a gap in a group's log or among the entries that it applied,
-//! and skips entries that it has applied before.
+//! A failed commit changes nothing, and the store rejects the commits that
+//! [depend](Commit::depends_on_previous) on it. The store also rejects a commit that would leave a
+//! gap in the log or in the applied entries, and skips entries that it has already applied.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,57 +23,57 @@ use super::entry::{Answer, Change, Dropped, Entry, Index, Member, Members, Term,
 use super::id::{ItemKey, Partition, TableId};
 use super::request::{Followed, Item, Listed, Listing, Name, Version};
 
-/// Whom a member has voted for: it must never forget that.
+/// A member's current term and vote, which must survive restarts (thesis §3.8).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Vote {
     pub term: Term,
     pub given_to: Option<Member>,
 }
 
-/// What a store holds for a group, but for its items: all that a member needs when it starts.
+/// The stored state of a Raft group, excluding its items: everything a member needs at startup.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Saved {
     pub group: Partition,
     pub vote: Vote,
-    /// The members as of `applied`. Later changes of them are in `tail`.
+    /// The membership as of `applied`. Later membership changes are in `unapplied_entries`.
     pub members: Members,
-    /// Every version exceeds the index of its entry by this much.
+    /// The difference between an item version and the log index of its write.
     pub offset: u64,
-    /// Requests that were first sent before this time, in microseconds since the Unix epoch, are
-    /// refused, because their answers may be forgotten.
+    /// Requests first sent before this time, in microseconds since the Unix epoch, are rejected
+    /// because their deduplication records may have expired.
     pub forgotten_us: u64,
-    /// The last entry whose outcome is in the items, and its term.
+    /// The index and term of the last entry applied to the items.
     pub applied: (Index, Term),
-    /// The entries after it.
+    /// The log entries after `applied`.
     pub tail: Vec<Entry>,
-    /// The first entry that the log still has, or the one that it gets next.
+    /// The index of the oldest retained log entry, or of the next entry if the log is empty.
     pub first: Index,
-    /// What the items lack; none if they are whole.
+    /// The data that this replica still needs from a snapshot, or `None` if it has full state.
     pub lack: Option<Lack>,
     pub followed: Followings,
     pub ended: Ended,
-    /// What the group derives from the writes of tables.
+    /// The history and index definitions in effect, by table.
     pub adopted: Adoptions,
 }
 
-/// How many deleted tables a group knows whose items are gone. Requests for others may be under way no
-/// more, or the catalog of the node that gets them knows better.
+/// How many fully purged dropped tables a group remembers. For older ones, no request can still be
+/// in flight, or the receiving node's catalog rejects it.
 const MAX_ENDED: usize = 64;
 
-/// Tables that were deleted, in the order of their ends.
+/// The tables that a Raft group has dropped, oldest first.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Ended(Vec<EndedTable>);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 struct EndedTable {
     table: TableId,
-    /// When that was logged, in microseconds since the Unix epoch.
+    /// When the drop was logged, in microseconds since the Unix epoch.
     at_us: u64,
     has_items: bool,
 }
 
 impl Ended {
-    /// Takes what an entry says.
+    /// Records an applied `DropTable` entry, evicting the oldest purged table if the list is full.
     pub fn take(&mut self, dropped: &Dropped) {
         let table = dropped.table;
         let mut known = self.0.iter_mut();
@@ -97,36 +97,36 @@ impl Ended {
         self.0.iter().any(|known| known.table == table)
     }
 
-    /// A table that still has items.
+    /// Returns a dropped table that still has items, or `None` if all are purged.
     pub fn unfinished(&self) -> Option<TableId> {
         let unfinished = self.0.iter().find(|known| known.has_items);
         unfinished.map(|known| known.table)
     }
 
-    /// When the last of them was deleted; 0 if none was.
+    /// Returns the time of the most recent drop, or 0 if no table was dropped.
     pub fn last_us(&self) -> u64 {
         let ends = self.0.iter().map(|known| known.at_us);
         ends.max().unwrap_or(0)
     }
 }
 
-/// The tables whose changed items a group notes, each with the version after which no note is
-/// missing.
+/// The tables for which a group keeps change records, each with the version after which the records
+/// are complete.
 pub type Followings = BTreeMap<TableId, Version>;
 
-/// That an item changed.
+/// The record of an item's latest change, from which the change feed is served.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Note {
     pub key: ItemKey,
-    /// The version that the group gave the change.
+    /// The group version of the change.
     pub at: Version,
-    /// When that was, in microseconds since the Unix epoch.
+    /// The time of the change, in microseconds since the Unix epoch.
     pub at_us: u64,
     pub fate: Fate,
 }
 
 impl Note {
-    /// The note of a write that changed its item.
+    /// Creates the change record for a write that changed its item.
     pub fn of(write: &Write, at: Version) -> Self {
         Note {
             key: write.key.clone(),
@@ -142,30 +142,33 @@ impl Note {
     }
 }
 
-/// What became of an item.
+/// Whether a change wrote, deleted or expired its item.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Fate {
-    /// It has this version.
+    /// The item exists and has this version.
     Lives(Version),
     Deleted,
     Ended,
 }
 
-/// What a member's items lack while it copies them from another member.
+/// The data that a replica is still missing during a snapshot transfer.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Lack {
-    /// Nothing of them is of use, and all of them go first. Entries change no items meanwhile, and leave
-    /// no answers.
+    /// The local rows are unusable and must be deleted first. Meanwhile, applied entries write
+    /// neither items nor deduplication records.
     Everything,
-    /// Those after this key, the remembered answers, and entries up to this index.
+    /// The replica needs the items after this key, the deduplication records, and the log up to
+    /// `catch_up_index`.
     Items { after: Option<ItemKey>, until: Index },
-    /// Remembered answers, and entries up to this index.
+    /// The replica needs deduplication records, and the log up to `catch_up_index`.
     Answers { until: Index },
-    /// Entries up to this index: some items may be newer than others.
+    /// The replica has all snapshot pages, but its items are not mutually consistent until it has
+    /// applied the log up to `catch_up_index`.
     Entries { until: Index },
 }
 
-/// What a group is like at one entry of its log, but for its items and answers.
+/// The replicated state of a Raft group at one log index, excluding items and deduplication
+/// records.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct State {
     pub members: Members,
@@ -177,8 +180,8 @@ pub struct State {
     pub adopted: Adoptions,
 }
 
-/// Where a page of a group's items and answers begins. Each store counts answers, and the notes of
-/// changes that come with or after them, in its own way.
+/// The position at which a snapshot page starts. Positions among deduplication and change records
+/// are specific to the source store.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Mark {
     Items {
@@ -187,132 +190,133 @@ pub enum Mark {
     Answers {
         after: u128,
     },
-    /// Nothing but the group's state is wanted.
+    /// Requests only the group state, without rows.
     State,
 }
 
-/// A part of a group's items, or of its answers.
+/// One page of a snapshot: a batch of a group's items, deduplication records or change records.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Page {
-    /// The group before the page was read: what the page has is as old as this, or newer.
+    /// The group state just before the page was read. The page's rows are at least this recent.
     pub state: State,
     pub items: Vec<(ItemKey, Item)>,
     pub answers: Vec<Answer>,
     pub notes: Vec<Note>,
-    /// Where the next page begins; none after the last answer and note.
+    /// The cursor of the next page, or `None` if this is the last page.
     pub next: Option<Mark>,
-    /// Nothing in the page is newer than this entry.
+    /// No row in the page is newer than this log index.
     pub until: Index,
 }
 
-/// What a [`Commit`] does to the items of a member that copies them, before anything else.
+/// Snapshot data that a [`Commit`] installs before its other changes.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Copied {
-    /// The group is in this state now, and its log begins after it. With `true` the log keeps its
-    /// later entries.
+    /// Replaces the group state, and restarts the log after its applied index. If the flag is true,
+    /// later log entries are retained.
     pub state: Option<(State, bool)>,
-    /// These items go.
+    /// The keys of the items to delete.
     pub gone: Vec<ItemKey>,
     pub items: Vec<(ItemKey, Item)>,
     pub answers: Vec<Answer>,
     pub notes: Vec<Note>,
-    /// What the other member has noted; see [`Saved::followed`].
+    /// The tables whose changes the source replica tracks, see [`StoredGroup::tracked_tables`].
     pub followed: Followings,
-    /// What the items lack from now on.
+    /// The data that is still missing after this update.
     pub lack: Option<Lack>,
 }
 
-/// Changes of one group that belong together.
+/// An atomic batch of store changes for one Raft group.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Commit {
     pub group: Partition,
-    /// Its place among the commits of the group in this process; 0 if no other one follows it.
+    /// The sequence number among the group's commits in this process, or 0 if no later commit
+    /// depends on this one.
     pub number: u64,
-    /// Whether it was sent before the commit with the number before was answered. Then it fails
-    /// unless the store knows that that one took effect.
+    /// True if the commit was submitted before its predecessor was acknowledged. The commit then
+    /// fails unless the store knows that the predecessor succeeded.
     pub follows: bool,
-    /// What was copied from another member.
+    /// Snapshot data or a repaired row, received from another replica.
     pub copied: Option<Box<Copied>>,
-    /// The new vote, if it changed.
+    /// The new term and vote, if they changed.
     pub vote: Option<Vote>,
-    /// New entries, in their order. They replace whatever the log has from the first one's index on.
+    /// Entries to append, in order. They replace any existing log suffix from the first entry's
+    /// index on.
     pub append: Vec<Arc<Entry>>,
-    /// Entries whose outcome becomes part of the items now, in their order. The log has them, or
-    /// gets them with this commit.
+    /// Committed entries to apply to the items, in order. They are already in the log, or appended
+    /// by this commit.
     pub apply: Vec<Arc<Entry>>,
-    /// Whether the answer may wait for a later commit that has to be synced anyway, or some
-    /// hundredths of a second: for commits that only apply.
+    /// True if the commit may wait some tens of milliseconds to share a later fsync. Set for
+    /// commits that only apply entries.
     pub may_wait: bool,
-    /// The log may forget what is before this index.
+    /// The store may delete the log entries before this index.
     pub trim_before: Index,
 }
 
-/// What a store has when a node starts.
+/// The strict-table state that a node loads from its store at startup.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Kept {
-    /// The life of the store, see [`Member::life`]: drawn when its strict part was made.
+    /// The random id chosen when the strict store was created, see [`Member::store_id`].
     pub life: u64,
-    /// What the node knows of the founding of all groups, as [`StrictRequest::Note`] wrote it.
+    /// The node's encoded bootstrap state, as written by [`StrictStoreRequest::SaveBootstrap`].
     pub founding: Option<Bytes>,
     pub groups: Vec<Saved>,
 }
 
-/// What the machine asks of the store.
+/// A request from the Raft groups to the node's store.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StrictRequest {
-    /// Replaces the note about the founding, and founds the groups that it brings, before their
-    /// first entry; all in one commit, synced. Groups that exist stay as they are.
+    /// Replaces the bootstrap record and creates the given groups with empty logs, in one durable
+    /// transaction. Existing groups are unchanged.
     Note {
         founding: Bytes,
         groups: Vec<(Partition, Members)>,
-        /// The offset of these groups, see [`Saved::offset`].
+        /// The version offset of the new groups, see [`StoredGroup::version_offset`].
         offset: u64,
     },
     Commit(Commit),
-    /// Reads an item, and with a name also what the group remembers of that request.
+    /// Reads an item and, if a request id is given, its deduplication record.
     Read {
         group: Partition,
         key: ItemKey,
         name: Option<Name>,
     },
-    /// Reads entries from this index on, for a member that lacks them: as many as `max_bytes` hold,
-    /// but at least one.
+    /// Reads log entries for a lagging follower, starting at `from`: up to `max_bytes`, but at
+    /// least one.
     Entries {
         group: Partition,
         from: Index,
         max_bytes: usize,
     },
-    /// Asks which items end next, from this time on, in microseconds since the Unix epoch.
+    /// Lists the items that expire next, starting at `from_us`, in microseconds since the Unix
+    /// epoch.
     Ends {
         from_us: u64,
         limit: usize,
     },
-    /// Reads items or answers for a member that copies them: as many as `max_bytes` hold, but at
-    /// least one if there is any.
+    /// Reads a snapshot page of up to `max_bytes`, with at least one row if any remains.
     Page {
         group: Partition,
         from: Mark,
         max_bytes: usize,
     },
-    /// Asks for all that a node needs when it starts, as of the changes before this.
+    /// Reloads the node's startup state, including all previously submitted changes.
     Kept,
-    /// Lists keys of the group's items, up to `limit` of them, also of those that cannot be read.
+    /// Lists up to `limit` item keys of the group, including the keys of corrupt rows.
     Keys {
         group: Partition,
         limit: usize,
     },
-    /// Looks through some of the group's rows after this key, and names the items whose rows cannot be
-    /// read.
+    /// Checks a batch of the group's rows after this key, and returns the keys of the corrupt ones.
     Damaged {
         group: Partition,
         after: Option<ItemKey>,
     },
-    /// Reads a list in one read, so that it is as the items are at one moment.
+    /// Executes a range scan against one consistent snapshot of the store.
     List {
         group: Partition,
         listing: Listing,
     },
-    /// Reads which items of a table changed after this version, or since the oldest note.
+    /// Reads a table's changes after this version, or from the oldest change record.
     Changes {
         group: Partition,
         table: TableId,
@@ -320,39 +324,42 @@ pub enum StrictRequest {
         limit: u32,
         max_bytes: u32,
     },
-    /// Deletes some of what no group needs any more, and no entry names: forgotten answers, and notes
-    /// of deleted tables.
+    /// Deletes a batch of expired deduplication records and of change records of dropped tables.
+    /// Needs no log entry.
     Clean,
 }
 
-/// The answer to a [`StrictRequest`].
+/// The store's reply to a [`StrictStoreRequest`].
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum StrictReply {
-    /// To `Note` and `Commit`, and to `Clean` if nothing is left.
+    /// The reply to `SaveBootstrap` and `Commit`, and to `CollectGarbage` when no garbage remains.
     Done,
-    /// To `Read`. The item is there until its end is applied as a write, whatever time it is.
+    /// The reply to `Read`. An expired item is still returned until its expiry is applied as a
+    /// write.
     Item {
         item: Option<Item>,
         answer: Option<Answer>,
     },
-    /// To `Entries`. Empty if the log does not reach back to this index any more.
+    /// The reply to `ReadEntries`. Empty if the requested index has been compacted.
     Entries(Vec<Entry>),
-    /// To `Ends`: each with its end, in the order of these.
+    /// The reply to `NextExpiries`: items with their expiry times, earliest first.
     Ends(Vec<(u64, Partition, ItemKey)>),
     Page(Box<Page>),
     Keys(Vec<ItemKey>),
-    /// To `Damaged`: these rows cannot be read, and after this key there may be more of them.
+    /// The reply to `FindCorruptRows`: the corrupt keys, and the key after which to continue
+    /// checking.
     Damaged {
         keys: Vec<ItemKey>,
         reached: Option<ItemKey>,
     },
-    /// To any read, by the node instead of its store: what was asked for is damaged on this disk, and
-    /// other members have it.
+    /// Generated by the node in reply to any read when the data is corrupt locally and other
+    /// replicas have it.
     Unreadable(String),
     Kept(Box<Kept>),
     Listed(Listed),
-    /// To `Changes`; none if some notes after that version are gone.
+    /// The reply to `ReadChanges`. `None` if some change records after the cursor are no longer
+    /// retained.
     Changes(Option<Followed>),
-    /// To `Clean`, if there may be more.
+    /// The reply to `CollectGarbage` when more garbage may remain.
     More,
 }

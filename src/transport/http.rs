@@ -1,21 +1,19 @@
-//! Carries messages between nodes over HTTP: a node upgrades a connection on the port that serves
-//! clients, too, and then sends frames (`format/frame.rs`).
+//! Peer transport over HTTP: a node upgrades a connection to the peer's client port, then sends
+//! binary frames.
 //!
-//! Each node dials one connection per address and sends all its messages to that address on it; the
-//! other node's answers travel on the connection that the other node dialed. On the way back a
-//! dialed connection carries receipts only: how many bytes of frames have arrived so far, a
-//! big-endian u64, at most one every [`RECEIPT_EVERY_MS`]. A connection whose bytes are not
-//! receipted within [`STALL_MS`] is given up: otherwise, once a network partition heals, TCP would
-//! go on waiting for its own backoff, which doubles up to two minutes.
+//! Each node dials one connection per address and sends all its messages on it. Responses use the
+//! connection dialed by the peer. The reverse direction carries only acknowledgements: the total
+//! frame bytes received, as a big-endian u64, at most once per [`ACK_INTERVAL_MS`]. A connection
+//! without an acknowledgement for [`STALL_TIMEOUT_MS`] is closed. Otherwise, after a network
+//! partition heals, it would wait out TCP's retransmission backoff of up to two minutes.
 //!
-//! The system may deliver late what it was handed. A client's request brings along what is left of
-//! its client's time, and each queue and each connection subtracts the time that it took: `age.rs`.
+//! Delivery can be delayed, so a forwarded client request carries its remaining timeout, and each
+//! queue and connection subtracts the time spent in it.
 //!
-//! Promises: those of [`Transport`]; and `send` and `contact` never call back into the caller,
-//! since a task delivers what they refuse. Messages that were handed to the kernel in full before
-//! the connection broke are never reported undelivered (they may have arrived): one
-//! [`Input::Disconnected`] stands for all of them. `proof.rs` says what peers have to prove, and
-//! `reach.rs` when they speak TLS.
+//! Guarantees, in addition to those of [`Transport`]: sending never calls back into the caller,
+//! because a separate task returns rejected messages. Messages fully written to the socket before
+//! it broke may have arrived, so they are reported by one [`Input::Disconnected`] instead of as
+//! undelivered.
 
 mod accept;
 mod age;
@@ -57,54 +55,51 @@ pub use handshake::{HandshakeError, PEER_PATH, PEER_PROTOCOL};
 pub use proof::{Closure, Connection};
 pub use reach::PeerTls;
 
-/// How many messages may wait for one peer: at some 20 µs of work each, a peer needs a third of a
-/// second for them. Beyond that the sender is told `overloaded`.
+/// Capacity of each peer's send queue: a third of a second of work at about 20 µs per message.
+/// Further messages are returned as overloaded.
 pub const MAX_QUEUED_MESSAGES: usize = 16_384;
-/// How many bytes of frames may wait for one peer: two of the largest frames.
+/// Capacity of each peer's send queue in bytes: two frames of the maximum size.
 pub const MAX_QUEUED_BYTES: usize = 2 * frame::MAX_FRAME_BYTES;
-/// How many addresses this node dials at most: four times the largest cluster for which layouts are
-/// computed.
+/// Maximum number of outgoing peer connections: four times the largest supported cluster.
 pub const MAX_LINKS: usize = 4096;
-/// How many peers may be connected to this node at most; each costs a task and
-/// a read buffer.
+/// Maximum number of incoming peer connections. Each costs a task and a read buffer.
 pub const MAX_INCOMING: usize = 4096;
-/// How many refused messages may wait to be given back. Further ones are lost, and counted, as any
-/// message may be.
+/// Maximum number of rejected messages waiting to be reported as undelivered. Further ones are
+/// counted and dropped, which the protocol tolerates.
 pub const MAX_REFUSED: usize = 65_536;
-/// How long a dial may take, from the first packet to the agreed version. Twice
-/// the first retransmission of a lost SYN.
+/// Timeout for connecting and completing the handshake: twice TCP's initial SYN retransmission
+/// timeout.
 pub const DIAL_TIMEOUT_MS: u64 = 2_000;
-/// How long after a failure messages come back at once instead of dialing again. This is short, so
-/// that the next probe finds a node that returns.
+/// Time after a connection failure during which messages fail immediately instead of redialing.
+/// Kept short, so that the next probe detects a recovered node.
 pub const BACKOFF_MS: u64 = 100;
-/// The shortest time between two receipts.
+/// Minimum interval between two acknowledgements on a connection.
 pub const RECEIPT_EVERY_MS: u64 = 500;
-/// How long written bytes may stay without a receipt, or a write may be stuck. It can take twice as
-/// long until that is noticed.
+/// Time after which unacknowledged bytes or a blocked write fail the connection. Detection can take
+/// up to twice as long.
 pub const STALL_MS: u64 = 3_000;
-/// How long a closing connection waits for the other side to read what is left.
+/// Time that a closing connection waits for the peer to read the remaining data.
 pub const DRAIN_MS: u64 = 1_000;
 
-/// How this node introduces itself in every handshake.
+/// This node's identity and security settings for peer handshakes.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub name: Arc<str>,
     pub node: NodeId,
-    /// Where peers find this node, `host:port`.
+    /// The `host:port` address that this node advertises to peers.
     pub address: Address,
-    /// The cluster, shared by all clones: set once, when this node joins or founds it.
+    /// The cluster id, set once when the node joins or bootstraps a cluster. Shared by all clones.
     pub cluster: Arc<OnceLock<ClusterId>>,
-    /// The oldest format version that this node still speaks, from the cluster's catalog. Shared by
-    /// all clones.
+    /// The minimum wire format version that the cluster's catalog requires. Shared by all clones.
     pub oldest: Arc<AtomicU32>,
-    /// What peers have to prove.
+    /// The authentication required from peers.
     pub closure: Closure,
-    /// How peers are dialled with TLS; none to dial them in plain.
+    /// TLS settings for outgoing peer connections, or `None` for plaintext.
     pub tls: Option<PeerTls>,
 }
 
 impl Identity {
-    /// A node of this name, which belongs to no cluster yet.
+    /// Creates the identity of a node that has not joined a cluster yet.
     pub fn new(name: &str, address: &str) -> Self {
         Identity {
             name: Arc::from(name),
@@ -117,90 +112,89 @@ impl Identity {
         }
     }
 
-    /// The same node, with this closure and TLS.
+    /// Sets the peer authentication and TLS settings.
     pub fn closed(mut self, closure: Closure, tls: Option<PeerTls>) -> Self {
         self.closure = closure;
         self.tls = tls;
         self
     }
 
-    /// The format versions that this node speaks, ascending.
+    /// Returns the wire format versions that this node accepts, in ascending order.
     fn versions(&self, newest: u32) -> Vec<u32> {
         (self.oldest.load(Ordering::Relaxed)..=newest).collect()
     }
 
-    /// The cluster that this node belongs to, if it is in one.
+    /// Returns the node's cluster id, or `None` if it has not joined a cluster.
     pub fn cluster(&self) -> Option<ClusterId> {
         self.cluster.get().copied()
     }
 
-    /// Makes the node a member of this cluster, for this clone and all others. A node never changes
-    /// clusters: an id that differs from the first is a bug.
+    /// Sets the cluster id for all clones. Panics if a different id is already set.
     pub fn join_cluster(&self, cluster: ClusterId) {
         let joined = *self.cluster.get_or_init(|| cluster);
         assert_eq!(joined, cluster, "a node belongs to one cluster for life");
     }
 }
 
-/// Figures of queues and connections, for `/metrics`.
+/// Queue and connection statistics, for `/metrics`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct HttpFigures {
-    /// Addresses that are connected, being dialed or backed off from.
+    /// Number of outgoing peer links that are connected, connecting or in backoff.
     pub links: u64,
-    /// Messages that wait to be written, all peers together.
+    /// Number of messages in the send queues of all peers.
     pub queued_messages: u64,
-    /// The bytes of their frames.
+    /// Total frame size of the queued messages.
     pub queued_bytes: u64,
-    /// Connections that peers hold to this node.
+    /// Number of open connections from peers.
     pub incoming: u64,
-    /// Refused messages that were lost because too many waited already.
+    /// Number of rejected messages dropped without being reported, because the report queue was
+    /// full.
     pub lost: u64,
 }
 
-/// The peer wire of one node. Clones share it.
+/// A node's HTTP-based peer transport. Clones share the same connections.
 #[derive(Clone)]
 pub struct HttpTransport {
     shared: Arc<Shared>,
 }
 
-/// Locks even if a task panicked with the lock held: the queues and maps that it guards are whole
-/// after every step.
+/// Locks a mutex, ignoring poisoning. The guarded queues and maps are consistent after every
+/// operation.
 fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 struct Shared {
     identity: Identity,
-    /// The newest format version that this node speaks.
+    /// The newest wire format version that this node supports.
     newest: u32,
     deliver: Deliver,
     runtime: tokio::runtime::Handle,
     links: RwLock<BTreeMap<Address, Arc<Link>>>,
-    /// Peers that are connected to this node, with the number of the connection
-    /// that introduced each.
+    /// The connection id and handshake information of each peer connected to this node.
     introductions: Mutex<BTreeMap<NodeId, (u64, Introduction)>>,
     next_connection: AtomicU64,
     told: Repeated,
     incoming: Arc<Semaphore>,
-    /// Messages that `post` refused, until a task gives them back.
+    /// Messages that could not be queued, waiting for a task to report them as undelivered.
     refused: Mutex<Vec<Input>>,
     refused_some: Notify,
     lost: AtomicU64,
     closing: watch::Sender<bool>,
-    /// Every task holds a clone; when the last is dropped all tasks have ended.
-    /// None once the transport is closing.
+    /// Each task holds a clone of this sender, so the channel closes when all tasks have ended.
+    /// `None` once the transport is closing.
     alive: Mutex<Option<mpsc::Sender<Infallible>>>,
     all_ended: tokio::sync::Mutex<mpsc::Receiver<Infallible>>,
 }
 
 impl HttpTransport {
-    /// Makes a transport that hands what arrives to `deliver`. Call it within a tokio runtime; its
-    /// tasks run there.
+    /// Creates a transport that passes incoming messages to `deliver`. Must be called within the
+    /// Tokio runtime that will run its tasks.
     pub fn new(identity: Identity, deliver: Deliver) -> Self {
         Self::with_newest(identity, deliver, format::NEWEST)
     }
 
-    /// As [`HttpTransport::new`], but speaking no newer format version than this.
+    /// Creates a transport that supports wire formats only up to `max_format_version`.
     fn with_newest(identity: Identity, deliver: Deliver, newest: u32) -> Self {
         let (alive, all_ended) = mpsc::channel(1);
         let shared = Arc::new(Shared {
@@ -225,21 +219,20 @@ impl HttpTransport {
         HttpTransport { shared }
     }
 
-    /// Answers a peer's `GET /internal/v1/peer`: 101 and a task that reads its
-    /// messages, or a refusal with the reason. The server must serve the
-    /// connection `with_upgrades`.
+    /// Handles a peer's `GET /internal/v1/peer`: responds with 101 and spawns a reader task, or
+    /// rejects it with a reason. The server must serve the connection `with_upgrades`.
     pub fn accept<B>(&self, request: Request<B>) -> Response<Full<Bytes>> {
         accept::accept(&self.shared, request)
     }
 
-    /// The introduction of the node that is connected to this one under this id, while the
-    /// connection lasts. With it a node can be answered that is in no member list yet.
+    /// Returns a peer's handshake information, or `None` if it is not connected. Allows responding
+    /// to a node that is not a member yet.
     pub fn introduction(&self, node: NodeId) -> Option<Introduction> {
         let introductions = lock(&self.shared.introductions);
         introductions.get(&node).map(|(_, known)| known.clone())
     }
 
-    /// Figures of queues and connections.
+    /// Returns the current queue and connection statistics.
     pub fn figures(&self) -> HttpFigures {
         let mut figures = HttpFigures {
             incoming: (MAX_INCOMING - self.shared.incoming.available_permits()) as u64,
@@ -256,11 +249,11 @@ impl HttpTransport {
         figures
     }
 
-    /// Sends what waits for connected peers, gives the rest back, and ends every task. Messages
-    /// that are sent afterwards are dropped.
+    /// Flushes the queues of connected peers, reports other queued messages as undelivered, and
+    /// stops all tasks. Later messages are dropped.
     pub async fn close(&self) {
         self.shared.closing.send_replace(true);
-        // Without this sender the receiver below ends with the last task.
+        // Drop the original sender, so that the channel closes when the last task exits.
         drop(lock(&self.shared.alive).take());
         let mut all_ended = self.shared.all_ended.lock().await;
         let ended = all_ended.recv();
@@ -278,8 +271,8 @@ impl Transport for HttpTransport {
         self.shared.post(Some(to), address, message);
     }
 
-    /// A contact that is not delivered comes back as a message to
-    /// [`NodeId::NOBODY`]: its receiver has no name yet.
+    /// An undelivered message is reported with the placeholder node id, because the recipient's id
+    /// is unknown.
     fn contact(&self, address: &Address, message: Message) {
         let identity = &self.shared.identity;
         debug_assert_ne!(*address, identity.address, "a node does not write to itself");
@@ -300,12 +293,12 @@ impl Shared {
         self.identity.cluster()
     }
 
-    /// The format versions that a peer may choose from.
+    /// Returns the wire format versions offered to peers in the handshake.
     fn versions(&self) -> Vec<u32> {
         self.identity.versions(self.newest)
     }
 
-    /// Starts a task, unless the transport is closing.
+    /// Spawns a tracked task. Returns false if the transport is closing.
     fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) -> bool {
         let Some(alive) = lock(&self.alive).clone() else {
             return false;
@@ -317,10 +310,10 @@ impl Shared {
         true
     }
 
-    /// Returns once the transport is closing.
+    /// Completes once the transport starts closing.
     async fn closing(&self) {
         let mut closing = self.closing.subscribe();
-        // An error would mean that the sender is gone, and it is in `self`.
+        // This cannot fail, because `self` owns the sender.
         let _ = closing.wait_for(|closing| *closing).await;
     }
 
@@ -328,7 +321,7 @@ impl Shared {
         *self.closing.borrow()
     }
 
-    /// Queues a message at the link to this address, or refuses it.
+    /// Queues a message on the link to `address`, or rejects it if that is not possible.
     fn post(self: &Arc<Self>, to: Option<NodeId>, address: &Address, message: Message) {
         let bytes = frame::room_for(&message);
         let posted = message.time_left_ms().map(|_| Stopwatch::start());
@@ -340,8 +333,8 @@ impl Shared {
         if self.is_closing() {
             return self.refuse(letter);
         }
-        // A link may end between being found and being written to, but a new
-        // one does not end before it has seen a message.
+        // Retry if the link closes between lookup and enqueue. The loop ends, because a new link
+        // stays open until it has received a message.
         loop {
             let Some(link) = self.link(address) else {
                 return self.refuse(letter);
@@ -354,8 +347,8 @@ impl Shared {
         }
     }
 
-    /// The link to this address, made if there is none; none if there are too
-    /// many, or the transport is closing.
+    /// Returns the link to `address`, creating it if necessary. Returns `None` at the link limit or
+    /// if the transport is closing.
     fn link(self: &Arc<Self>, address: &Address) -> Option<Arc<Link>> {
         let links = self.links.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(link) = links.get(address) {
@@ -378,7 +371,8 @@ impl Shared {
         Some(link)
     }
 
-    /// Removes a link that has no messages. False if one came meanwhile.
+    /// Closes and removes a link whose queue is empty. Returns false if a message was queued in the
+    /// meantime.
     fn end_if_empty(&self, link: &Link) -> bool {
         let mut links = self.links.write().unwrap_or_else(PoisonError::into_inner);
         let ended = link.end_if_empty();
@@ -388,7 +382,8 @@ impl Shared {
         ended
     }
 
-    /// Has a task give back a message that could not be queued.
+    /// Schedules a message that could not be queued to be reported as undelivered by a background
+    /// task.
     fn refuse(&self, letter: Letter) {
         let input = undelivered(letter, true);
         if self.is_closing() {
@@ -408,7 +403,7 @@ impl Shared {
         }
     }
 
-    /// Gives a message back from a task.
+    /// Reports a message as undelivered immediately. Call it only from the transport's own tasks.
     fn give_back(&self, letter: Letter) {
         (self.deliver)(&mut vec![undelivered(letter, false)]);
     }

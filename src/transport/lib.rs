@@ -1,11 +1,15 @@
-//! Carries messages between nodes: one trait, one transport, and the test suite that it passes.
+//! Node-to-node messaging.
 //!
-//! Promises of every transport: a message arrives as it was sent or not at all (checksums); `send`
-//! never blocks; every queue is bounded, and a message that cannot be queued or written comes back
-//! as [`Input::Undelivered`] at once. Messages to one peer usually arrive in order, but nothing may
-//! depend on it.
+//! The protocol state machine emits one-way messages and matches responses itself, so a
+//! [`Transport`] only has to provide best-effort delivery. The [`http`] module implements it over
+//! upgraded HTTP connections on the client port. Incoming messages and delivery failures reach the
+//! node through a [`DeliverFn`] callback.
+//!
+//! Guarantees of every transport: messages are checksummed, and arrive intact or not at all. `send`
+//! never blocks. All queues are bounded, and a message that cannot be queued or written is promptly
+//! returned as [`Input::Undelivered`]. Messages to one peer usually arrive in order, but callers
+//! must not rely on that.
 
-// The crates that this one builds on.
 use kinfold_base::{clock, secret};
 use kinfold_protocol::{self as protocol, format};
 
@@ -19,24 +23,24 @@ use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::NodeId;
 use crate::protocol::message::Message;
 
-/// Takes all inputs that the network brought at once, in order, and removes them from the list. It
-/// may be called from any thread, and must not block.
+/// Callback that drains a batch of inputs received from the network, in order. It may be called
+/// from any thread and must not block.
 pub type Deliver = Arc<dyn Fn(&mut Vec<Input>) + Send + Sync>;
 
-/// Carries messages.
+/// Best-effort delivery of messages to other nodes.
 pub trait Transport: Send + Sync + 'static {
-    /// Queues a message for a node that listens at this address.
+    /// Queues a message for the node `to` at `address`.
     fn send(&self, to: NodeId, address: &Address, message: Message);
 
-    /// Queues a message for the node at this address, whichever it is.
+    /// Queues a message for an address whose node id is not known yet, such as a seed.
     fn contact(&self, address: &Address, message: Message);
 
-    /// Says that the cluster uses features of this [format version](crate::format): peers that do
-    /// not know it cannot take part any more.
+    /// Sets the minimum [format version](crate::format) that the cluster requires. Peers that do
+    /// not support it are rejected.
     fn require(&self, _version: u32) {}
 
-    /// The address of a node that has introduced itself to this one, while it is connected. With it
-    /// a node can be answered that is in no member list yet.
+    /// Returns the address that a connected peer announced in its handshake, or `None` if it is not
+    /// connected. Allows responding to a node that is not a member yet.
     fn address_of(&self, _node: NodeId) -> Option<Address> {
         None
     }

@@ -1,4 +1,4 @@
-//! The promises of every transport, as tests that run on each.
+//! Conformance tests that run against every transport implementation.
 
 use crate::protocol::effect::{Address, Input};
 use crate::protocol::id::NodeId;
@@ -7,24 +7,24 @@ use crate::protocol::message::{Message, MessageId};
 use super::Transport;
 use crate::format::samples::{module, one_of_each, probe};
 
-/// Nodes on some transport.
+/// A set of test nodes connected by the transport under test.
 pub trait World {
-    /// Starts the node of this name; again, at the same address, after a stop.
+    /// Starts the named node. A restarted node keeps its address.
     fn start(&mut self, name: &str);
-    /// Ends the node as a crash does.
+    /// Stops the node abruptly, simulating a crash.
     fn stop(&mut self, name: &str);
-    /// The address at which the node listens, or listened when it was last up.
+    /// Returns the node's listen address, even if the node is stopped.
     fn address(&self, name: &str) -> Address;
-    /// The node's own transport.
+    /// Returns the named node's transport.
     fn transport(&self, name: &str) -> &dyn Transport;
-    /// Waits until the node's inputs satisfy the condition, and takes them. Panics when that does
-    /// not happen.
+    /// Waits until the node's received inputs satisfy `condition`, then drains them. Panics on
+    /// timeout.
     fn take_when(&mut self, name: &str, condition: &dyn Fn(&[Input]) -> bool) -> Vec<Input>;
-    /// Waits until one of these nodes has an input, and returns its name.
+    /// Waits until one of the named nodes has received an input, and returns its name.
     fn first_to_get<'n>(&mut self, names: &[&'n str]) -> &'n str;
-    /// An address that takes no message for a while, and then none at all.
+    /// Returns an address at which connection attempts hang and eventually fail.
     fn deaf_address(&mut self) -> Address;
-    /// How many messages of this transport may wait for one peer.
+    /// Returns the capacity of the transport's per-peer queue, in messages.
     fn max_queued(&self) -> usize;
 }
 
@@ -34,7 +34,7 @@ fn send(world: &dyn World, from: &str, to: &str, message: Message) {
     transport.send(NodeId::of(to), &address, message);
 }
 
-/// The messages that arrived, all of which must come from this node.
+/// Extracts the messages from `inputs`. Panics unless all of them are from `sender`.
 fn arrived(inputs: Vec<Input>, sender: &str) -> Vec<Message> {
     let message = |input| match input {
         Input::Peer { from, message } if from == NodeId::of(sender) => message,
@@ -47,7 +47,7 @@ fn is_disconnected(input: &Input, name: &str) -> bool {
     matches!(input, Input::Disconnected { peer } if *peer == NodeId::of(name))
 }
 
-/// Sends a first message until it arrives: then the two nodes are connected.
+/// Connects two nodes by sending a probe and waiting for it to arrive.
 fn connect(world: &mut dyn World, from: &str, to: &str) {
     send(world, from, to, probe(0));
     let inputs = world.take_when(to, &|inputs| !inputs.is_empty());
@@ -66,7 +66,7 @@ pub fn messages_arrive_as_they_were_sent_and_in_order(world: &mut dyn World) {
     let inputs = world.take_when("b", &|inputs| inputs.len() >= count);
     let mut arrived = arrived(inputs, "a");
     for (message, sent) in arrived.iter_mut().zip(&sent) {
-        // The time under way was subtracted from the client's time.
+        // The transport subtracts the transit time from the client's timeout.
         if let (Message::Forward { item, .. }, Some(sent_ms)) = (message, sent.time_left_ms()) {
             assert!((1..=sent_ms).contains(&item.timeout_ms));
             item.timeout_ms = sent_ms;
@@ -79,7 +79,7 @@ pub fn both_sides_talk_and_know_where_to_answer(world: &mut dyn World) {
     world.start("a");
     world.start("b");
     let address = world.address("b");
-    // B has never heard of A, and A does not know B's name.
+    // B does not know A at all, and A knows only B's address.
     assert_eq!(world.transport("b").address_of(NodeId::of("a")), None);
     world.transport("a").contact(&address, probe(1));
     let inputs = world.take_when("b", &|inputs| !inputs.is_empty());
@@ -162,7 +162,7 @@ pub fn a_dead_peer_is_noticed_once_and_found_when_it_returns(world: &mut dyn Wor
         assert!(is_disconnected(&inputs[0], "b"), "{inputs:?}");
         assert_eq!(inputs.len(), 1);
         world.start("b");
-        // The sender gets a message back that it sent too early, and sends it again.
+        // A message sent during the reconnect backoff is reported as undelivered, so retry it.
         send(world, "a", "b", probe(7));
         while world.first_to_get(&["a", "b"]) == "a" {
             for input in world.take_when("a", &|inputs| !inputs.is_empty()) {
@@ -203,7 +203,8 @@ pub fn a_full_queue_comes_back_as_overloaded(world: &mut dyn World) {
     assert_eq!(unreachable, Vec::from_iter(0..max));
 }
 
-/// Makes each test of the suite a `#[test]`, on the world that the expression makes.
+/// Generates a `#[test]` for each conformance test. The argument is an expression that creates the
+/// test cluster.
 macro_rules! run_on {
     ($world:expr) => {
         $crate::suite::run_on! { $world;

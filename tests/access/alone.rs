@@ -1,4 +1,4 @@
-//! Keys while most of the cluster is away.
+//! Tests access key creation while a majority of nodes is down.
 
 use super::run;
 use crate::common::http::with;
@@ -6,13 +6,13 @@ use crate::common::{Cluster, Expect, Node, Plan, Request, eventually, item};
 
 const TABLE: &str = "[tables.notes]\nreconciler = \"lww\"\n";
 
-/// Whether a node takes a key that may read.
+/// Checks that a node accepts an access key for reads. Returns the error text otherwise.
 fn takes(cluster: &Cluster, index: usize, key: &str) -> Result<(), String> {
     let request = Request::get(item("notes", "none")).query("r", "1");
     let request = with(request, "authorization", &format!("Bearer {key}"));
     let told = cluster.at(index).try_send(request);
     let told = told.map_err(|error| error.to_string())?;
-    // There is no such note.
+    // The item does not exist, so 404 means that authentication succeeded.
     match told.status.as_u16() {
         404 => Ok(()),
         _ => Err(told.text()),

@@ -1,4 +1,4 @@
-//! A browser that visits a page of another site, while a node listens on this machine.
+//! Tests cross-origin requests (CORS) from a real browser to a local node.
 
 use std::io::{Read, Write};
 use std::net::TcpListener;
@@ -8,8 +8,8 @@ use std::thread;
 
 use crate::common::{Cluster, Expect, Plan, item, skipped};
 
-/// What the page tries: a request that browsers send without asking, one that they ask for
-/// first, and a read. What came of each stands in the document when all is over.
+/// A page that sends a simple request, a preflighted request and a read, and appends each result to
+/// the document.
 const PAGE: &str = r#"<!doctype html><title>page</title><body><script>
 const node = "http://127.0.0.1:PORT/v1/tables/";
 const tries = [
@@ -36,7 +36,7 @@ fn browser() -> Option<PathBuf> {
     programs.find(|program| program.is_file())
 }
 
-/// Serves the page on `localhost`, which is another site than `127.0.0.1`. Returns its port.
+/// Serves the page on `localhost`, which is a different origin from `127.0.0.1`. Returns the port.
 fn serve(page: String) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
     let port = listener.local_addr().expect("bound").port();
@@ -54,14 +54,14 @@ fn serve(page: String) -> u16 {
                  Content-Length: {}\r\n\r\n{body}",
                 body.len()
             );
-            // The browser may have gone.
+            // Ignore write errors: the browser may have disconnected.
             let _sent = stream.write_all(answer.as_bytes());
         }
     });
     port
 }
 
-/// What stands on a page once its scripts are done.
+/// Loads the page in a headless browser and returns the DOM after its scripts have run.
 fn visit(browser: &PathBuf, port: u16) -> String {
     let profile = tempfile::tempdir().expect("a folder");
     let output = Command::new(browser)

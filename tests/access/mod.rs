@@ -1,4 +1,4 @@
-//! Closing a cluster, and what comes after: the road of docs/security.md.
+//! Integration tests for authentication, TLS, CORS and rate limits, following docs/security.md.
 
 mod alone;
 mod browser;
@@ -11,7 +11,7 @@ use std::process::{Command, Output};
 
 use crate::common::KINFOLD;
 
-/// Runs the program with these arguments, and nothing of the tests' own environment.
+/// Runs the `kinfold` binary in `dir`, with only the given environment variables.
 fn kinfold(dir: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Output {
     Command::new(KINFOLD)
         .args(arguments)
@@ -22,7 +22,7 @@ fn kinfold(dir: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> Output
         .expect("the program runs")
 }
 
-/// The same, and what it says on standard output when all went well.
+/// Runs the `kinfold` binary, asserts that it succeeds and returns its trimmed stdout.
 #[track_caller]
 fn run(dir: &Path, arguments: &[&str], variables: &[(&str, &str)]) -> String {
     let output = kinfold(dir, arguments, variables);

@@ -1,6 +1,7 @@
-//! A running, open cluster is closed node by node under traffic, and looked after.
+//! Enables authentication and TLS on a running cluster with rolling restarts, then revokes keys and
+//! rotates secrets.
 //!
-//! Promises: clients that were given their keys in time see no failed request on the whole way.
+//! Clients that receive their access keys in time must not see any failed request.
 
 use std::fs;
 use std::path::PathBuf;
@@ -15,14 +16,14 @@ use crate::common::http::runtime;
 use crate::common::{Cluster, Expect, Http, Plan, eventually, until};
 
 const TABLE: &str = "[tables.notes]\nreconciler = \"lww\"\n";
-/// How many requests clients are served between two steps at least.
+/// Minimum number of client requests that must complete between two rollout steps.
 const SERVED: usize = 60;
 
-/// A cluster on the road, and what its operator has made for it.
+/// A cluster on which authentication is being enabled, with the client's credentials.
 struct Road {
     cluster: Cluster,
     access: Access,
-    /// Served requests of all clients.
+    /// Number of client requests completed so far.
     served: AtomicUsize,
     over: AtomicBool,
 }
@@ -32,7 +33,7 @@ impl Road {
         self.cluster.dir().join(name)
     }
 
-    /// Gives a node this in its config, and starts it again.
+    /// Restarts a node with extra config, then waits until client requests complete again.
     #[track_caller]
     fn restart_with(&self, index: usize, toml: &str) {
         let node = &self.cluster.nodes[index];
@@ -49,8 +50,8 @@ impl Road {
         until("clients are served", || self.served.load(Ordering::Relaxed) >= enough);
     }
 
-    /// Writes and reads until it is over, as a service does: what fails is repeated where that
-    /// is safe, and nothing else is forgiven.
+    /// Writes and reads until stopped, like an application. The client library retries where that
+    /// is safe; any other error fails the test.
     fn work(&self, name: &str, access: &Access) {
         let scheme = if access.authorization().is_some() { "https" } else { "http" };
         let seeds = self.cluster.seeds();
@@ -70,7 +71,7 @@ impl Road {
         }
     }
 
-    /// Lets a client work while something is done.
+    /// Runs `work` while a background client sends requests.
     #[track_caller]
     fn while_served<T>(&self, name: &str, access: &Access, work: impl FnOnce() -> T) -> T {
         self.over.store(false, Ordering::Relaxed);
@@ -84,14 +85,14 @@ impl Road {
         })
     }
 
-    /// The counters of a node with this name, added up.
+    /// Returns the sum of a node's metrics whose names start with `name`.
     fn counted(&self, index: usize, name: &str) -> f64 {
         let metrics = self.cluster.at(index).get("/metrics").is(200).text();
         let lines = metrics.lines().filter(|line| line.starts_with(name));
         lines.filter_map(|line| line.rsplit_once(' ')?.1.parse::<f64>().ok()).sum()
     }
 
-    /// What the members say about themselves.
+    /// Returns one field of every member's status, as reported by node 0.
     fn posture(&self, key: &str) -> Vec<Value> {
         let view = self.cluster.nodes[0].try_view().expect("it runs");
         let members = view["members"].as_array().expect("members").clone();
@@ -106,7 +107,7 @@ impl Road {
     }
 }
 
-/// The `[tls]` section with what was made for this machine.
+/// Returns a `[tls]` config section that uses the generated localhost certificate.
 fn tls(cluster: &Cluster, required: bool) -> String {
     let file = |name: &str| cluster.dir().join("certificates").join(name);
     format!(
@@ -131,7 +132,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     run(&dir, &["access", "certificates", "127.0.0.1,localhost"], &[]);
     let warning = road.section("warn", &tls(&road.cluster, false));
 
-    // Nobody has a key yet, and everybody is served.
+    // In warn mode, clients without an access key are still served.
     road.while_served("before", &Access::default(), || {
         (0..3).for_each(|index| road.restart_with(index, &warning));
     });
@@ -142,7 +143,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         all.then_some(()).ok_or_else(|| format!("{modes:?}"))
     });
 
-    // The first key, made with the secret; with it that of the service.
+    // Create the admin key with the cluster secret, then the service key with the admin key.
     let endpoint = format!("https://{}", road.cluster.seeds()[0]);
     let ca = dir.join("certificates/authority.pem");
     let ca = ca.to_str().expect("text");
@@ -166,7 +167,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         node.speak(Http::with_access(&endpoint, &with_key(&admin)));
     }
 
-    // Clients have their keys: the cluster is closed.
+    // All clients have access keys now, so enforce authentication.
     let enforcing = road.section("enforce", &tls(&road.cluster, true));
     road.while_served("closing", &road.access, || {
         (0..3).for_each(|index| road.restart_with(index, &enforcing));
@@ -176,7 +177,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     let plain = Http::at(&[road.cluster.seeds()[0].clone()]);
     let plain_endpoint = format!("http://{}", road.cluster.seeds()[0]);
     plain.get("/healthz").refused(400, "tls_required");
-    // What runs beside a node goes on: its health check, which is told nothing more, and backups.
+    // Operational tools still work: the health check with only the node's config, and backups.
     let config = dir.join("a/node.toml");
     let config = config.to_str().expect("text");
     run(&dir, &["cluster", "ready"], &[("KINFOLD_CONFIG", config)]);
@@ -186,7 +187,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
     assert_eq!(road.counted(0, "kinfold_unproven_peers_total"), 0.0);
     assert_eq!(road.counted(0, "kinfold_plain_connections_total{from=\"this_node\"}"), 0.0);
 
-    // A key is revoked, and opens nothing at any node.
+    // Every node rejects a revoked key.
     let old = create("old", "read:notes");
     let was = Http::with_access(&endpoint, &with_key(&old));
     was.get("/v1/tables/notes/items/none").refused(404, "not_found");
@@ -198,8 +199,8 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
             was.get("/v1/tables/notes/items/none").status.as_u16() == 401
         });
         was.get("/v1/tables/notes/items/none").refused(401, "revoked");
-        // Whoever asks why the service gets 401 finds the key's name there, and not a line for each.
-        // A thread of its own writes the log.
+        // The log names the revoked key once, not per request. Wait for the line, because logging
+        // is asynchronous.
         until("the log has it", || node.said().contains("code=\"revoked\""));
         let said = node.said();
         let mut lines = said.lines().filter(|line| line.contains("a client is refused"));
@@ -208,7 +209,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         assert_eq!(lines.filter(|line| line.contains("revoked")).count(), 0);
     }
 
-    // The secret is exchanged in three rounds, without a restart.
+    // Rotate the cluster secret in three steps (add, promote, remove) without a restart.
     let secret = dir.join("kinfold.secret");
     let lines = || {
         let text = fs::read_to_string(&secret).expect("it is there");
@@ -233,11 +234,11 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         all_hold(2, Some(&old));
         fs::write(&secret, format!("{second}\n")).expect("written");
         all_hold(1, Some(&old));
-        // Connections that are made now prove the new one.
+        // Restart a node, so that new peer connections authenticate with the new secret.
         road.restart_with(1, &enforcing);
     });
 
-    // A certificate is renewed.
+    // Renew the TLS certificate without a restart.
     let days = road.counted(0, "kinfold_certificate_days_left");
     assert!((390.0..400.0).contains(&days), "{days}");
     for end in ["pem", "key"] {
@@ -249,7 +250,7 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         (days_now > days).then_some(()).ok_or_else(|| days_now.to_string())
     });
 
-    // A node that holds another secret stays out, and says what to do.
+    // A node with the wrong secret cannot join, and logs the reason.
     run(&dir, &["access", "init", "other.secret"], &[]);
     let strangers = enforcing.replace("kinfold.secret", "other.secret");
     let node = &road.cluster.nodes[2];
@@ -261,14 +262,14 @@ fn an_open_cluster_is_closed_and_looked_after_under_traffic() {
         node.said().contains("holds another secret") || node.said().contains("other_secret")
     });
     assert!(node.not_ready().is_some());
-    // With the right one it is a member again.
+    // With the correct secret, the node rejoins.
     assert!(node.stop().success());
     node.forget();
     node.configure(&road.cluster.seeds(), &format!("{TABLE}{enforcing}"));
     node.start();
     assert!(road.cluster.settle(), "ports stay theirs");
 
-    // Nothing that opens anything stands in a log.
+    // No access key or secret may appear in any log.
     for node in &road.cluster.nodes {
         let said = node.said();
         for secret in [&admin[20..], &service[20..], &lines()[0]] {
@@ -298,7 +299,8 @@ fn what_cannot_be_meant_does_not_start() {
         let last = said.lines().last().expect("it says why");
         assert!(last.contains(says), "{access}: {last}");
     }
-    // What is there is not written over, and a key is no argument.
+    // `access init` does not overwrite an existing secret, and access keys are rejected as
+    // command-line arguments.
     let again = kinfold(dir, &["access", "init"], &[]);
     assert!(!again.status.success());
     let shown = kinfold(dir, &["table", "list", "--key", "kf_secret"], &[]);

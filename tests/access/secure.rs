@@ -1,4 +1,4 @@
-//! `kinfold dev --secure`: what it prints works.
+//! Tests that the endpoints and credentials printed by `kinfold dev --secure` work.
 
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
@@ -48,7 +48,7 @@ fn a_secure_play_cluster_is_ready_to_be_tried() {
     let report: Value = serde_json::from_str(&report).expect("JSON");
     assert!(report.to_string().contains("\"ok\""), "{report}");
 
-    // As it is printed for curl.
+    // The generated curl config must work too, if curl is installed.
     let curl = text(&told["curl_config"]);
     let asked = Command::new("curl")
         .args(["-s", "-K", &curl, &format!("{endpoint}/v1/tables/profiles/items/ann")])

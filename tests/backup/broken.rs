@@ -1,4 +1,5 @@
-//! Runs that are killed, disks that are full, files that are damaged or not what they seem.
+//! Tests backup and restore under failures: killed processes, full disks, and corrupt or foreign
+//! files.
 
 use std::fs;
 use std::io::{Seek, SeekFrom, Write};
@@ -29,9 +30,9 @@ fn filled() -> (Cluster, Place) {
 fn killed_runs_go_on_and_leave_a_whole_file() {
     let (cluster, place) = filled();
     let partial = place.dir.path().join("all.backup.partial");
-    // Once something is in there, it has the file for itself.
+    // Once the partial file is non-empty, the backup process holds its lock.
     let is_collecting = || fs::metadata(&partial).is_ok_and(|found| found.len() > 0);
-    // It waits for owners that do not answer, and is killed meanwhile.
+    // Pause two primaries, so that the backup blocks and can be killed midway.
     let freeze = || [1, 2].map(|node| cluster.nodes[node].pause());
     let thaw = || [1, 2].map(|node| cluster.nodes[node].resume());
     freeze();
@@ -48,7 +49,7 @@ fn killed_runs_go_on_and_leave_a_whole_file() {
     let checked = place.run(&["backup", "verify", "all.backup"], 0);
     assert_eq!(checked["items"], json!(ITEMS));
 
-    // The same of one that adds to a file.
+    // Killing an incremental backup must leave the existing file unchanged.
     cluster.at(0).put(&item("profiles", "p0"), "changed").is(204);
     let before = fs::read(place.file()).expect("a file");
     freeze();
@@ -80,13 +81,13 @@ fn what_a_killed_run_left_stops_no_later_one() {
         let begun = query(&partial, "SELECT count(*) FROM notes WHERE name = 'run'");
         assert_eq!(begun, ["1"], "a later run may go on");
     };
-    // A place in a table that cannot be gone on from, whatever the reason.
+    // If the saved cursor is invalid, the backup starts over.
     half_way(&mut place);
     let ran = place.run(&["backup", "all.backup"], 0);
     assert_eq!((&ran["items"], &ran["resumed"]), (&json!(ITEMS), &json!(false)));
     fs::remove_file(place.file()).expect("it goes");
 
-    // A table that was made anew meanwhile.
+    // If the table was dropped and recreated in the meantime, the backup starts over.
     half_way(&mut place);
     let table = "/v1/tables/profiles";
     let definition = cluster.at(0).get(table).document();
@@ -98,12 +99,12 @@ fn what_a_killed_run_left_stops_no_later_one() {
     let ran = place.run(&["backup", "all.backup"], 0);
     assert_eq!((&ran["items"], &ran["resumed"]), (&json!(1), &json!(false)));
 
-    // What no database is, or one of a later release.
+    // A partial file that is not a database, or is from a newer release, is discarded.
     let newer = fs::read(place.file()).expect("a file");
     for left in [&b"zeros, as a crash leaves them, or something else"[..], &newer] {
         fs::write(&partial, left).expect("written");
         if let Ok(left) = Connection::open(&partial) {
-            // The first one is none.
+            // This fails for the first file, which is not a database.
             let _ = left.execute_batch("PRAGMA user_version = 99");
         }
         place.run(&["backup", "all.backup"], 0);
@@ -122,7 +123,7 @@ fn a_clock_that_is_wrong_once_takes_no_earlier_state_away() {
     let first = query(&place.file(), "SELECT finished_at FROM backups").remove(0);
     cluster.at(0).put(&path, "spoilt").is(204);
     place.run(&["backup", "all.backup"], 0);
-    // To this machine the nodes are years ahead, as they would be to one that lives in the past.
+    // Rewrite the Date header, so that the nodes appear decades ahead of the backup host.
     let later = Way {
         answers: |said| {
             let mut said = said.to_vec();
@@ -145,7 +146,7 @@ fn a_clock_that_is_wrong_once_takes_no_earlier_state_away() {
     let restore = ["restore", "all.backup", "--table", "raw", "--as", "then"];
     place.run(&[&restore[..], &["--at", &first]].concat(), 0);
     assert_eq!(cluster.at(0).get(&item("then", "k")).text(), "good");
-    // The next run is of today again.
+    // The next backup has a correct timestamp again.
     place.run(&["backup", "all.backup"], 0);
     place.run(&verify, 0);
 }
@@ -160,13 +161,14 @@ fn a_killed_restore_leaves_a_closed_table_and_goes_on() {
     let restore =
         ["restore", "all.backup", "--table", "profiles", "--as", "profiles", "--at", &first];
     place.killed_at("PUT /v1/tables/profiles/copies", &cluster, &restore);
-    // Nobody can take it for whole.
+    // A partially restored table rejects reads and writes.
     let path = item("profiles", "p0");
     cluster.at(0).get(&path).is(503);
     cluster.at(0).put(&path, "x").is(503);
-    // Nor does a backup, which keeps what it has, and is in nobody's way.
+    // A backup skips the partially restored table, keeps its earlier items, and does not block
+    // resuming the restore.
     cluster.at(0).put(&item("raw", "new"), "x").is(204);
-    // Nor does a restore of everything, which it is no part of.
+    // `restore --all` fails, because the table belongs to a different, unfinished restore.
     let all = ["restore", "all.backup", "--all", "--at", &first];
     place.fails(&all, 1, "profiles is being restored");
     let ran = place.run(&["backup", "all.backup"], 0);
@@ -187,7 +189,8 @@ fn a_restore_that_was_killed_as_it_replaced_an_empty_table_replaces_it() {
     place.killed_at("DELETE /v1/tables/raw", &cluster, &restore);
     cluster.at(0).get(&path).is(503);
     place.run(&restore, 0);
-    // Not as a conflict with its own deletion, which went with the old table.
+    // The restored value does not conflict with the tombstone, which was dropped with the old
+    // table.
     assert_eq!(cluster.at(2).get(&path).is(200).text(), "value");
 }
 
@@ -204,7 +207,8 @@ fn without_a_majority_a_run_names_what_it_could_not_read() {
     assert_eq!(taken["items"], json!(ITEMS));
     let alone = place.dir.path().join("alone.backup");
     assert_eq!(query(&alone, "SELECT DISTINCT owners_read FROM tables"), ["1"]);
-    // What one owner adds up to is not what the next run may build on.
+    // Checksums read from a single replica must not become the baseline for the next incremental
+    // backup.
     assert_eq!(query(&alone, "SELECT value FROM notes WHERE name = 'sums_of'"), ["{}"]);
 }
 
@@ -225,13 +229,13 @@ fn what_is_damaged_is_named_and_not_restored() {
     assert_eq!(restored["damaged"][0]["name"], "profiles/p7");
     assert_eq!(restored["tables"][0]["items"], json!(ITEMS - 1));
 
-    // It is made anew, as long as the cluster has it.
+    // A full backup replaces the corrupt item from the cluster; an incremental one does not.
     place.run(&["backup", "all.backup"], 0);
     place.fails(&["backup", "verify", "all.backup"], 1, "damaged");
     place.run(&["backup", "all.backup", "--full"], 0);
     place.run(&["backup", "verify", "all.backup"], 0);
 
-    // What stands beside the items counts as well.
+    // Verification also detects corrupt modules, altered table definitions and extra rows.
     for damage in [
         "UPDATE modules SET module = zeroblob(length(module))",
         "UPDATE tables SET definition = replace(definition, '\"n\":3', '\"n\":1')",
@@ -243,14 +247,14 @@ fn what_is_damaged_is_named_and_not_restored() {
         assert!(changed > 0, "{damage}");
         place.fails(&["backup", "verify", "all.backup"], 1, "damaged");
     }
-    // An item that is gone without a trace but its key.
+    // A restore detects an item whose rows are missing but whose key is still recorded.
     fs::write(place.file(), &whole).expect("written");
     let lost = "DELETE FROM stored WHERE id = (SELECT id FROM items WHERE partition_key = 'p7');
                 DELETE FROM items WHERE partition_key = 'p7'";
     place.sql().execute_batch(lost).expect("changed");
     place.fails(&restore, 1, "profiles/p7");
 
-    // What was damaged and is kept is let go.
+    // A full backup discards a corrupt version instead of retaining it as history.
     fs::write(place.file(), &whole).expect("written");
     place.run(&["backup", "all.backup", "--keep", "1d"], 0);
     let change = "UPDATE items SET value = 'worse' WHERE partition_key = 'p7'";
@@ -265,7 +269,7 @@ fn what_is_damaged_is_named_and_not_restored() {
     place.fails(&again, 1, "module");
     cluster.at(0).get("/v1/tables/again").is(404);
 
-    // Pages that SQLite cannot read: what was on them is named all the same.
+    // Even if SQLite cannot read a page, verification names the items that were on it.
     fs::write(place.file(), &whole).expect("written");
     place.run(&[&again[..], &["--expires", "never"]].concat(), 0);
     let page_bytes = 4096;
@@ -317,7 +321,7 @@ fn a_full_disk_costs_nothing_of_the_file() {
         let path = item("profiles", format!("new{number}"));
         cluster.at(0).put(&path, vec![b'b'; 2_000]).is(204);
     }
-    // No file may grow beyond this, as on a disk without room.
+    // Simulate a full disk with a file size limit.
     let limit_kib = 600;
     let limited = format!(
         "trap '' XFSZ; ulimit -f {limit_kib}; exec {KINFOLD} --endpoint {} backup all.backup",

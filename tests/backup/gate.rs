@@ -1,6 +1,5 @@
-//! Ways to a node that are not open to everything: one on which a kind of request stops, so that
-//! whoever sends it can be killed at exactly that point, one that takes no long bodies, and one that
-//! tells another date.
+//! A TCP proxy for backup tests. It can hold back a request, so that the client can be killed at
+//! exactly that point, reject large bodies, or rewrite responses.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -12,14 +11,14 @@ use super::Place;
 use crate::common::{Cluster, until, wait};
 
 impl Place {
-    /// Runs a command, and kills it when it has sent a request that begins like this. No node
-    /// gets that request.
+    /// Runs a command and kills it once it sends a request starting with `request_prefix`. That
+    /// request never reaches a node.
     pub fn killed_at(&mut self, request: &'static str, cluster: &Cluster, arguments: &[&str]) {
         let (send, stopped) = channel();
         let way = Way {
             stops: Box::new(move |said| {
                 let stops = said.starts_with(request.as_bytes());
-                // Nobody may wait for it any more.
+                // Ignore send errors: the receiver may already be dropped.
                 if stops {
                     let _ = send.send(());
                 }
@@ -36,13 +35,14 @@ impl Place {
     }
 }
 
-/// What a request is answered that begins like this, if it does not get through.
+/// Inspects the first bytes of a request. Returns a response to send instead of forwarding it, or
+/// `None` to forward it.
 type Stops = dyn Fn(&[u8]) -> Option<&'static str> + Send + Sync;
 
-/// What a way does to what is said on it.
+/// A TCP proxy that can intercept requests and rewrite responses.
 pub struct Way {
     pub stops: Box<Stops>,
-    /// What nodes are made to say, in place of what they do.
+    /// Transforms each chunk of response bytes before it is sent to the client.
     pub answers: fn(&[u8]) -> Vec<u8>,
 }
 
@@ -53,7 +53,7 @@ impl Default for Way {
 }
 
 impl Way {
-    /// Opens it to the first node of a cluster, and tells where it begins.
+    /// Starts proxying to the cluster's first node and returns the proxy's address.
     pub fn open(self, cluster: &Cluster) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("an address").to_string();
@@ -69,7 +69,7 @@ impl Way {
         address
     }
 
-    /// Passes on what a client and a node say, up to a request that does not get through.
+    /// Forwards traffic in both directions until a request is intercepted.
     fn pass(&self, mut client: TcpStream, mut server: TcpStream) {
         let mut node = server.try_clone().expect("a socket");
         let mut back = client.try_clone().expect("a socket");
@@ -81,14 +81,14 @@ impl Way {
                     return;
                 }
             }
-            // Nobody waits for more of a node that has ended.
+            // Propagate the node's EOF, so that the client does not hang.
             let _ = back.shutdown(Shutdown::Write);
         });
         let mut some = vec![0; 1 << 16];
-        // A client waits for each answer, so that what it says next begins a request.
+        // Clients do not pipeline, so every request starts at the beginning of a read.
         while let Ok(length @ 1..) = client.read(&mut some) {
             if let Some(answer) = (self.stops)(&some[..length]) {
-                // Whoever has gone by then wants none.
+                // Ignore errors: the client may have disconnected.
                 let _ = client.write_all(answer.as_bytes());
                 let _ = io::copy(&mut client, &mut io::sink());
                 return;
@@ -100,11 +100,11 @@ impl Way {
     }
 }
 
-/// What a proxy says of a body that is longer than it takes.
+/// The HTTP response with which a proxy rejects an oversized body.
 pub const TOO_LONG: &str =
     "HTTP/1.1 413 Payload Too Large\r\ncontent-length: 0\r\nconnection: close\r\n\r\n";
 
-/// How long the body of a request is that begins like this.
+/// Returns the Content-Length of a raw HTTP request, or 0 if the header is missing.
 pub fn body_bytes(said: &[u8]) -> usize {
     let text = String::from_utf8_lossy(said).to_lowercase();
     let mut lines = text.lines();

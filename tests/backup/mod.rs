@@ -1,4 +1,4 @@
-//! Backups and restores, by the program against real clusters.
+//! Integration tests that run the backup and restore commands against real clusters.
 
 mod broken;
 mod gate;
@@ -37,7 +37,8 @@ reconciler = "or-cart"
 reconciler = "pn-counter"
 "#;
 
-/// A folder with a backup, and the cluster that it is of.
+/// A temporary directory for a backup file, with the endpoints of the cluster to back up or
+/// restore.
 struct Place {
     dir: TempDir,
     endpoints: String,
@@ -66,7 +67,8 @@ impl Place {
         command
     }
 
-    /// Runs a command that must end with this code; gives its answer, or its error.
+    /// Runs a command and asserts its exit code. Returns the JSON output on success, and stderr
+    /// otherwise.
     #[track_caller]
     fn run(&self, arguments: &[&str], code: i32) -> Value {
         let output = self.command(arguments).output().expect("it runs");
@@ -79,7 +81,7 @@ impl Place {
         }
     }
 
-    /// The same of a command that fails, and says this.
+    /// Asserts that a command fails with `exit_code` and that its stderr contains `expected`.
     #[track_caller]
     fn fails(&self, arguments: &[&str], code: i32, wanted: &str) {
         let said = self.run(arguments, code);
@@ -96,7 +98,7 @@ impl Place {
     }
 }
 
-/// What a file's query gives, as text.
+/// Runs a SQL query on a SQLite file and returns each row as `|`-separated text.
 fn query(file: &Path, sql: &str) -> Vec<String> {
     let connection = Connection::open(file).expect("a database");
     let mut statement = connection.prepare(sql).expect(sql);
@@ -119,12 +121,13 @@ fn query(file: &Path, sql: &str) -> Vec<String> {
     rows.expect(sql)
 }
 
-/// All items of a table, by their keys, as a client sees them: without what names a state.
+/// Returns all items of a table by key, without contexts, ETags and dots, which differ after a
+/// restore.
 fn items(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
     let mut found = BTreeMap::new();
     for siblings in [false, true] {
         let query = format!("limit=1000&siblings={siblings}&r=all");
-        // A slow machine takes several pages: they end by time, too.
+        // Pages also have a time limit, so a slow machine may need several.
         for mut item in listed(cluster, table, &query) {
             let members = item.as_object_mut().expect("an item");
             members.remove("context");
@@ -148,7 +151,7 @@ fn items(cluster: &Cluster, table: &str) -> BTreeMap<String, Value> {
     found
 }
 
-/// What all pages of a list hold.
+/// Scans a table, following cursors, and returns the items of all pages.
 fn listed(cluster: &Cluster, table: &str, query: &str) -> Vec<Value> {
     let mut found = Vec::new();
     let mut from = String::new();

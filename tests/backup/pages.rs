@@ -1,4 +1,4 @@
-//! `docs/disaster.md` and `docs/backups.md`, followed as they are written.
+//! Runs the commands in `docs/disaster.md` and `docs/backups.md` verbatim.
 
 use std::fs;
 use std::os::unix::process::CommandExt;
@@ -10,7 +10,7 @@ use serde_json::json;
 use super::{Place, TABLES};
 use crate::common::{Cluster, Expect, KINFOLD, Plan, eventually, free_port, item, skipped, wait};
 
-/// The shell blocks of a page, in their order.
+/// Returns the `sh` code blocks of a documentation page, in order.
 fn blocks(page: &str) -> Vec<String> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs").join(page);
     let text = fs::read_to_string(path).expect("a page");
@@ -30,7 +30,7 @@ fn blocks(page: &str) -> Vec<String> {
     blocks
 }
 
-/// A shell in which `kinfold` is this program.
+/// Builds a bash command that has the `kinfold` binary under test on its PATH.
 fn shell(folder: &Path, endpoints: &str, script: &str) -> Command {
     let bin = folder.join("bin");
     if !bin.exists() {
@@ -58,7 +58,7 @@ fn a_service_comes_back_from_one_file_as_the_page_says() {
     place.run(&["backup", "all.backup"], 0);
     drop(cluster);
 
-    // What is not in the file: configs, and the secret.
+    // Recreate the node configs and the cluster secret, which a backup does not contain.
     let folder = place.dir.path();
     let ports: Vec<u16> = (0..3).map(|_| free_port()).collect();
     let seeds = ports.iter().map(|port| format!("\"127.0.0.1:{port}\""));
@@ -114,7 +114,7 @@ fn a_service_comes_back_from_one_file_as_the_page_says() {
     }
     let (_, alice) = run(&format!("{shown}\nkinfold get profiles alice; kinfold get carts alice"));
     assert!(alice.contains("Alice") && alice.contains(r#"{"apple":1}"#), "{alice}");
-    // Into a new table, who may define and write restores what they may not read.
+    // Restoring into a new table needs the define and write permissions, but not read.
     let (is_fine, said) = run(&format!(
         "{shown}
          kinfold access create helper --allow define,write:* > helper.key
@@ -159,8 +159,8 @@ fn anyone_can_look_into_the_file_as_the_page_says() {
     }
 }
 
-/// Has DuckDB read every table of the file. A Python that has its packages may be named by
-/// `PYTHON_WITH_DUCKDB`.
+/// Reads every table of the backup file with DuckDB. `PYTHON_WITH_DUCKDB` can name a Python
+/// interpreter that has the packages.
 fn look_with_duckdb(place: &Place) {
     let python = std::env::var("PYTHON_WITH_DUCKDB").unwrap_or_else(|_| "python3".to_owned());
     let packages = "import duckdb, duckdb_extension_sqlite_scanner";

@@ -1,4 +1,5 @@
-//! Any second restored: a bank whose money moves while it is backed up, and while a node dies.
+//! Tests point-in-time restore with a bank workload that keeps running through backups and a node
+//! crash.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::SystemTime;
@@ -8,7 +9,7 @@ use serde_json::json;
 use super::*;
 use crate::common::{Http, Plan, item, until};
 
-/// Each has six accounts, with a hundred in each at first.
+/// The bank tables. Each has six accounts with an initial balance of 100.
 const BANKS: [&str; 2] = ["north", "south"];
 const TABLES: &str = r#"
 [tables.north]
@@ -22,10 +23,10 @@ history = "1d"
 reconciler = "counter"
 "#;
 
-/// A time that lies after all changes that were answered, and before all that are asked for from now on.
+/// Returns a timestamp after all acknowledged writes and before all future ones.
 ///
-/// A node takes the time from the messages of the others, so it is behind by as long as those took. To read an
-/// account, its leader has to hear from another node anew.
+/// A node derives the cluster time from its peers' messages, so it lags by their latency. Reading
+/// every account forces each leader to exchange fresh messages with a peer.
 fn moment(node: &Http) -> String {
     let read_all = || {
         for (bank, account) in accounts() {
@@ -67,7 +68,7 @@ fn every_moment_that_is_restored_adds_up() {
                         json!({"operation": {"table": table, "partition_key": key.to_string(), "body": {"add": by}}})
                     });
                     let told = node.post("/v1/transaction", json!({ "requests": requests }).to_string());
-                    // A backup takes only the processor time that others leave.
+                    // Leave CPU time for the backup, which runs at low priority.
                     std::thread::sleep(std::time::Duration::from_millis(20));
                     moves.fetch_add(u64::from(told.status == 200), Ordering::Relaxed);
                 }
@@ -107,7 +108,7 @@ fn every_moment_that_is_restored_adds_up() {
         seen.insert(accounts);
     }
     assert!(seen.len() > 2, "{seen:?}");
-    // The bound is a part of the state, which clients never see.
+    // The counter's minimum is internal state that reads do not return; it must be restored too.
     node.post(&operations("north0", 0), r#"{"add":-101}"#).is(409);
     place.run(&["restore", "all.backup", "--table", "north", "--as", "newest"], 0);
     node.get(&item("newest", "9")).is(200);

@@ -1,4 +1,4 @@
-//! Items that are large, many, or under limits: what a node can hold comes back.
+//! Tests backup and restore with large items, proxy body limits and rate limits.
 
 use serde_json::json;
 
@@ -6,7 +6,7 @@ use super::gate::{TOO_LONG, Way, body_bytes};
 use super::{Place, items, query};
 use crate::common::{Cluster, Expect, Plan, item};
 
-/// More than a restore sends at once.
+/// Enough siblings to exceed the size of one restore batch.
 const VERSIONS: usize = 17;
 const VERSION_BYTES: usize = 1_000_000;
 
@@ -18,7 +18,7 @@ fn an_item_of_any_size_comes_back() {
     for letter in (b'a'..).take(VERSIONS) {
         cluster.at(0).put(&large, vec![letter; VERSION_BYTES]).is(204);
     }
-    // One that came first, and some behind: all travel beside the large one.
+    // Add small items that sort before and after the large one.
     for key in ["a", "b", "z"] {
         cluster.at(0).put(&item("notes", key), "small").is(204);
         cluster.at(0).put(&item("other", key), "small").is(204);
@@ -43,7 +43,8 @@ fn what_a_cluster_refuses_is_named_and_keeps_nothing_else_closed() {
     }
     cluster.at(0).put(&item("other", "k"), "small").is(204);
     place.run(&["backup", "all.backup"], 0);
-    // A proxy that takes no long bodies, as most do unless they are told to: it is met by one item.
+    // Restore through a proxy with a body size limit, as most have by default. Exactly one item
+    // exceeds the limit.
     let large = item("notes", "large");
     cluster.at(0).put(&large, vec![b'a'; 10_000]).is(204);
     place.run(&["backup", "all.backup"], 0);
@@ -81,7 +82,8 @@ fn limits_hold_up_no_upkeep_and_are_left_to_clients() {
     place.run(&["backup", "all.backup", "--full"], 0);
     let restore = ["restore", "all.backup", "--table", "raw", "--as", "again"];
     place.run(&restore, 0);
-    // Had any of that been counted, nothing would be left for minutes.
+    // If backup and restore counted against the rate limit, these requests would be throttled for
+    // minutes.
     for table in ["raw", "again"] {
         cluster.at(0).get(&item(table, "p0")).is(200);
         cluster.at(0).put(&item(table, "p0"), "new").is(204);

@@ -1,4 +1,4 @@
-//! Strict tables: their items come back with their versions, and never below earlier ones.
+//! Tests that restoring a strict table preserves item versions and never reuses a version.
 
 use super::*;
 use crate::common::{Plan, Reply, item};
@@ -57,14 +57,14 @@ fn strict_items_keep_their_versions() {
     assert_eq!((sum.text(), version(&sum)), ("7".to_owned(), version(&seven)));
     assert_eq!(add("sums").text(), "14");
 
-    // Under a name that was used before, no version comes twice.
+    // When restoring under a previously used table name, versions continue above the old ones.
     let last = node.put(&item("locks", "k7"), "lost").is(204);
     node.delete("/v1/tables/locks?confirm=locks").is(204);
     restore("locks", "locks");
     let back = node.get(&item("locks", "k7")).is(200);
     assert_eq!(back.text(), "second");
     assert!(version(&back) > version(&last));
-    // Into a live table, writes do the same.
+    // Restoring into a live table is a normal write, so it also increases the version.
     node.put(&item("locks", "k7"), "wrong").is(204);
     let into = ["restore", "all.backup", "--table", "locks", "--key", "k7", "--into", "locks"];
     place.run(&into, 0);

@@ -1,4 +1,4 @@
-//! What is in a backup, and that all of it comes back.
+//! Tests the contents of a backup file, and that a restore reproduces all data.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
@@ -11,7 +11,7 @@ use kinfold_client::Request;
 
 const KINDS: [&str; 6] = ["profiles", "raw", "events", "baskets", "carts", "counters"];
 
-/// Items of every kind: texts, bytes, siblings, sort keys, states, and such that end.
+/// Writes every kind of item: text, binary, siblings, sort keys, CRDT states and items with a TTL.
 fn fill(cluster: &Cluster) {
     let put = |table: &str, key: &[u8], value: &[u8], content_type: &'static str| {
         let request = Request::put(item(table, key), value.to_vec());
@@ -62,7 +62,7 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
     let checked = place.run(&["backup", "verify", "all.backup", "--max-age", "1h"], 0);
     assert_eq!(checked["items"], 14);
 
-    // Anyone can open it.
+    // The backup is a plain SQLite database that can be queried directly.
     let one = |sql: &str| query(&file, sql).join("\n");
     let value = "SELECT value FROM items WHERE partition_key = 'alice' AND table_name = ";
     assert_eq!(
@@ -90,24 +90,25 @@ fn everything_comes_back_in_a_cluster_of_another_size() {
     assert_eq!(none["tables"], json!([]), "a dry run makes nothing");
     let restored = back.run(&["restore", "all.backup", "--all"], 0);
     assert_eq!(shown["tables"], restored["tables"]);
-    // It is another item, though its table has the same name.
+    // Causal contexts from the original table are invalid for the restored table, despite the same
+    // name.
     let delete = Request::delete(item("profiles", "alice"));
     let refused = other.at(0).send(with(delete, "kinfold-context", &seen));
     assert_eq!(refused.is(400).problem().code, "invalid_context");
     assert_eq!(restored["tables"].as_array().map(Vec::len), Some(KINDS.len()));
-    // One node has all copies that there are, so that it can be read.
+    // The replication factor is reduced to the cluster size, so that reads can reach a quorum.
     assert_eq!(restored["tables"][0]["n"], 1);
     for table in KINDS {
         assert_eq!(items(&other, table), items(&cluster, table), "{table}");
     }
-    // Data types go on from there.
+    // CRDT operations continue from the restored state.
     let visits = other.at(0).operate(&item("counters", "visits"), json!({"add": 1}));
     assert_eq!(visits, json!(8));
     let cart = other.at(0).operate(&item("carts", "alice"), json!({"remove": "pear"}));
     assert_eq!(cart, json!({"apple": 2}));
-    // The file is not for this cluster's backups.
+    // A backup file cannot be updated from a different cluster.
     back.fails(&["backup", "all.backup"], 1, "another cluster");
-    // And where items are, nothing is restored over them.
+    // A restore does not overwrite tables that contain items.
     back.fails(&["restore", "all.backup", "--all"], 1, "with items");
 }
 
@@ -122,15 +123,15 @@ fn later_runs_follow_a_table_that_keeps_its_changes() {
     later_runs(&TABLES.replace("[tables.profiles]\n", follow));
 }
 
-/// How often a run is made again that read more than had changed. A node that did not answer for a
-/// second was passed over then, and whoever stood in for it told more.
+/// Maximum attempts to observe a backup that reads only changed items. If a node is slow for a
+/// second, the backup switches to another replica, which may return extra items.
 const RUNS: usize = 20;
 
 fn later_runs(tables: &str) {
     let cluster = Cluster::start(3, Plan::with(tables));
     let place = Place::new(&cluster);
     let put = |number: usize, value: &str| {
-        // All copies: what owners do not agree on is read again.
+        // Write to all replicas, because a backup rereads items on which the replicas differ.
         let path = format!("{}?w=all", item("profiles", format!("p{number}")));
         cluster.at(number % 3).put(&path, value.to_owned()).is(204);
     };
@@ -160,7 +161,7 @@ fn later_runs(tables: &str) {
         (&second["changed"], &second["gone"], &second["items"]),
         (&json!(6), &json!(3), &json!(198)),
     );
-    // Of a table that keeps its changes nothing is compared.
+    // A table with a change feed is backed up without comparing checksums.
     let compared = query(&place.file(), "SELECT value FROM notes WHERE name = 'sums_of'");
     let is_compared = compared[0].contains("profiles");
     assert_eq!(is_compared, !tables.contains("changes = "), "{compared:?}");
@@ -185,7 +186,7 @@ fn later_runs(tables: &str) {
     assert_eq!(value("then", "p5"), (200, "first".into()));
     assert_eq!(value("then", "p200").0, 404);
 
-    // A table that is gone stays in the file until somebody says so.
+    // A dropped table stays in the backup until it is removed with `--forget`.
     cluster.at(0).delete("/v1/tables/profiles?confirm=profiles").is(204);
     cluster.at(0).delete("/v1/tables/then?confirm=then").is(204);
     let missing = place.run(&["backup", "all.backup"], 0);
@@ -267,7 +268,7 @@ fn a_backup_beside_operations_is_of_some_moment_of_its_run() {
         until("some were counted", || counted.load(Ordering::Relaxed) > 20);
         let before = counted.load(Ordering::Relaxed);
         place.run(&["backup", "all.backup"], 0);
-        // One of each thread may be stored and not counted yet.
+        // Each thread may have one increment that is stored but not yet counted.
         let after = counted.load(Ordering::Relaxed) + 3;
         is_over.store(true, Ordering::Relaxed);
         let kept = query(&place.file(), "SELECT value FROM items").remove(0);
@@ -289,7 +290,7 @@ fn what_was_deleted_comes_back_alone() {
     for _ in 0..2 {
         cluster.at(1).delete(&path).is(204);
         place.run(&["restore", "all.backup", "--all"], 0);
-        // Not as a conflict with its own deletion.
+        // The restored value must not have its own tombstone as a sibling.
         assert_eq!(cluster.at(2).get(&path).is(200).text(), "value");
     }
 }

@@ -1,4 +1,5 @@
-//! The Rust client, and what all clients do alike: `clients/cases.json` against real nodes.
+//! Tests the Rust client against real nodes, including the conformance suite `clients/cases.json`
+//! that all clients share.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -37,7 +38,7 @@ fn decoded(of: &Value) -> Vec<u8> {
     STANDARD.decode(of.as_str().expect("base64")).expect("base64")
 }
 
-/// A key is text, or bytes.
+/// Parses a partition or sort key, given as a string or as `{"base64": …}`.
 fn key_part(of: &Value) -> Vec<u8> {
     match of.get("base64") {
         Some(bytes) => decoded(bytes),
@@ -53,7 +54,7 @@ fn key(args: &Value) -> Key {
     }
 }
 
-/// Bytes and media type of a value.
+/// Returns the body and content type specified by a step's arguments.
 fn value(args: &Value) -> (Vec<u8>, &'static str) {
     if let Some(json) = args.get("json") {
         return (json.to_string().into_bytes(), "application/json");
@@ -64,7 +65,7 @@ fn value(args: &Value) -> (Vec<u8>, &'static str) {
     }
 }
 
-/// What an item is, in the words of what is expected.
+/// Converts an item to JSON in the same shape as `expected`, for comparison.
 fn shown(item: &Item, expected: &Value) -> Value {
     let parsed = |value: &Bytes| value.json::<Value>().expect("JSON");
     match &item.found {
@@ -98,17 +99,17 @@ fn with_entry(versions: Vec<Vec<String>>, entry: &str) -> Vec<String> {
     all
 }
 
-/// One who goes through steps.
+/// Executes the steps of the conformance suite.
 struct Runner<'c> {
     client: Client,
     cluster: &'c Cluster,
-    /// How far each table's changes were read.
+    /// The change feed cursor for each table.
     cursors: BTreeMap<String, String>,
-    /// What cases keep, by its name.
+    /// Contexts saved by earlier steps, keyed by name.
     kept: RefCell<BTreeMap<String, Context>>,
 }
 
-/// What a step expects besides the tag and version of an item.
+/// Returns a step's expectation without its ETag and version checks (`is` and `after`).
 fn without_version(expected: &Value) -> Value {
     let mut expected = expected.clone();
     if let Some(fields) = expected.as_object_mut() {
@@ -125,7 +126,8 @@ impl Runner<'_> {
         self.kept.borrow()[name.as_str().expect("a name")].clone()
     }
 
-    /// Keeps tag and version of what was read or written, if the step says so, and checks them.
+    /// Saves the context if the step has a `keep` name, and checks its ETag and version against
+    /// `is` and `after`.
     fn keep(&self, args: &Value, expected: &Value, seen: &Context) {
         if let Some(name) = args["keep"].as_str() {
             self.kept.borrow_mut().insert(name.to_owned(), seen.clone());
@@ -142,7 +144,7 @@ impl Runner<'_> {
         }
     }
 
-    /// Checks what a refusal says about the item.
+    /// Checks the current item state that a failed precondition returns.
     fn check_present(&self, problem: &Problem, expected: &Value) {
         if expected.is_null() {
             return;
@@ -160,7 +162,8 @@ impl Runner<'_> {
         &self.cluster.nodes[self.cluster.index(name.as_str().expect("a name"))]
     }
 
-    /// Does a step, and says what came out of it. `turn` counts those that are done at once.
+    /// Executes a step's client call and returns the result as JSON. `call_index` distinguishes
+    /// concurrent calls of the same step.
     async fn call(
         &self,
         verb: &str,
@@ -294,7 +297,8 @@ impl Runner<'_> {
             call = call.since(cursor);
         }
         if *expected != json!({"keys": []}) {
-            // A reader follows one owner, which may not have heard of them yet.
+            // Long-poll, because the feed is read from one primary, which may not have the writes
+            // yet.
             call = call.wait("20s");
         }
         let changes = call.await.expect("changes");
@@ -329,7 +333,7 @@ impl Runner<'_> {
             "resume" => return self.node(args).resume(),
             "start" => {
                 let node = self.node(args);
-                // Those who wait ask by a runtime of their own.
+                // `wait_ready` calls `block_on`, which is not allowed directly in an async task.
                 return tokio::task::block_in_place(|| {
                     node.start();
                     node.wait_ready();
@@ -371,7 +375,7 @@ impl Runner<'_> {
     }
 }
 
-/// Goes through all of them at the same time.
+/// Runs futures concurrently and returns their results in order.
 async fn together<T>(all: impl Iterator<Item = impl Future<Output = T>>) -> Vec<T> {
     let mut open: Vec<_> = all.map(|one| (Box::pin(one), None)).collect();
     std::future::poll_fn(|context| {
@@ -451,7 +455,7 @@ async fn a_large_value_fails_alone(client: &Client) {
         let item = client.table(table).get(key).await.expect("an answer");
         assert_eq!(item.values().count(), 1, "{key}");
     }
-    // To drop what is not there is no error.
+    // Dropping a table that does not exist succeeds.
     for _ in 0..2 {
         client.drop_table("roomy").await.expect("dropped");
     }
@@ -526,7 +530,8 @@ fn requests_go_to_owners_and_nobody_forwards_them() {
             }
         });
     };
-    // Of five nodes two do not own an item: until the client knows the ring, some are forwarded.
+    // Two of the five nodes are not primaries for a given item, so some requests are forwarded
+    // until the client has learned the ring.
     until("the client knows the ring", || {
         let before = forwarded();
         ask();

@@ -1,4 +1,5 @@
-//! `--context` and `--context-file`: what a command remembers for the next one.
+//! Tests `--context` and `--context-file`, which pass a causal context from one command to the
+//! next.
 
 use std::fs;
 
@@ -38,7 +39,8 @@ fn the_first_write_of_an_item_makes_its_context_file() {
     put("two").code(0);
     let shown = run(&cluster, 1, &["get", "raw", "new"]).code(0);
     assert_eq!(shown.text(), "two", "the second write replaces the first");
-    // A deletion without its file could take more than was meant.
+    // A delete fails if its context file is missing, because without a context it could remove
+    // unseen writes.
     let delete = ["delete", "raw", "new", "--context-file", "/nowhere/context"];
     run(&cluster, 0, &delete).code(1).says("/nowhere/context");
 }
@@ -64,7 +66,7 @@ fn a_write_to_a_strict_table_says_what_it_replaces() {
     assert!(renewed["version"].as_u64() > made["version"].as_u64());
     let delete = |tag| run(&cluster, 1, &["delete", "locks", "job", "--if-match", tag]);
     delete(tag).code(4).says("precondition_failed");
-    // Shells take the quotes away.
+    // An unquoted ETag is accepted, because shells strip the quotes.
     delete(renewed["etag"].as_str().expect("a tag").trim_matches('"')).code(0);
     run(&cluster, 0, &["get", "locks", "job"]).code(3);
 }

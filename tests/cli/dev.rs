@@ -1,4 +1,4 @@
-//! `kinfold dev --nodes`: what the tests of applications start.
+//! Tests `kinfold dev --nodes`, which applications use as a test fixture.
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader};
@@ -11,7 +11,8 @@ use serde_json::{Value, json};
 use super::{Ran, command};
 use crate::common::{Expect, Http, forget, item, signals, wait, watch};
 
-/// Starts one node whose temporary files and caches lie here, has this done to it, and stops it.
+/// Starts a single dev node with its temporary files and cache under `dir`, runs `test` against it,
+/// and stops it.
 fn with_one_node(dir: &Path, play: impl FnOnce(&Http)) {
     let arguments = ["dev", "--nodes", "1", "--port-base", "0", "--json"];
     let mut child = command("http://127.0.0.1:1", &arguments)
@@ -34,7 +35,7 @@ fn with_one_node(dir: &Path, play: impl FnOnce(&Http)) {
     assert!(data.starts_with(dir.to_str().expect("text")) && !Path::new(data).exists());
 }
 
-/// The files of compiled code, and which they are.
+/// Returns the path and inode of each file in the compiled-module cache.
 fn compiled(dir: &Path) -> BTreeMap<String, u64> {
     let files = std::fs::read_dir(dir.join("caches/kinfold/compiled")).expect("a cache");
     let files = files.map(|file| file.expect("a file"));

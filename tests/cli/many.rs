@@ -1,4 +1,4 @@
-//! `kinfold list`, `kinfold batch` and `kinfold changes`.
+//! Tests the `kinfold list`, `kinfold batch` and `kinfold changes` commands.
 
 use std::io::Write;
 use std::process::Stdio;
@@ -7,7 +7,7 @@ use serde_json::Value;
 
 use super::{Ran, cluster, command, run};
 
-/// Runs a command that reads this.
+/// Runs a CLI command with `input` on stdin.
 fn fed(node: usize, arguments: &[&str], input: &str) -> Ran {
     let cluster = cluster();
     let mut child = command(&cluster.nodes[node].endpoint(), arguments)
@@ -45,7 +45,7 @@ fn a_batch_is_sent_and_listed() {
     let all = run(&cluster, 0, &["list", "sorted", "lists", "--all", "--json"]).code(0).text();
     assert_eq!(all.lines().count(), 1_200);
     let some = run(&cluster, 0, &["list", "sorted", "lists", "--all", "--limit", "1001"]);
-    // A header for each table of a thousand.
+    // The output has one header line per 1,000 rows.
     assert_eq!(some.code(0).text().lines().count(), 1_003);
     run(&cluster, 0, &["list", "sorted", "--prefix", "a"]).code(2);
     run(&cluster, 0, &["list", "none"]).code(3).says("no_such_table");
@@ -70,7 +70,7 @@ fn changes_are_shown_from_the_first_that_is_kept() {
     let cluster = cluster();
     run(&cluster, 0, &["changes", "carts", "--start"]).code(4).says("no_changes_kept");
     run(&cluster, 0, &["changes", "none"]).code(3).says("no_such_table");
-    // All copies: each node shows the changes that it has.
+    // Write to all replicas, because each node's feed only has the changes that it has stored.
     run(&cluster, 0, &["put", "feed", "apple", "1.50", "--w", "all"]).code(0);
     run(&cluster, 1, &["put", "feed", "pear", "red", "--w", "all"]).code(0);
     run(&cluster, 2, &["delete", "feed", "pear", "--w", "all"]).code(0);

@@ -1,5 +1,4 @@
-//! The command line against a real cluster: what it prints, what it ends with,
-//! and what it says when something is wrong.
+//! Tests the CLI against a real cluster: output, exit codes and error messages.
 
 mod cases;
 mod contexts;
@@ -38,13 +37,14 @@ sort_keys = true
 reconciler = "or-cart"
 "#;
 
-/// Three nodes for all tests of this file; each uses names and keys of its own.
+/// Returns the three-node cluster shared by the CLI tests, each of which uses its own names and
+/// keys.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::with(TABLES)))
 }
 
-/// What a command printed and ended with.
+/// The exit code and captured output of a CLI command.
 struct Ran {
     code: Option<i32>,
     stdout: Vec<u8>,
@@ -62,7 +62,7 @@ impl From<Output> for Ran {
 }
 
 impl Ran {
-    /// It ended with this code. Errors are one line on standard error.
+    /// Asserts the exit code. For a failure, also asserts that stderr is a single error line.
     #[track_caller]
     fn code(self, code: i32) -> Self {
         let stdout = String::from_utf8_lossy(&self.stdout).into_owned();
@@ -96,7 +96,7 @@ fn command(endpoint: &str, arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs a command against a node of the cluster.
+/// Runs a CLI command against one node of the cluster.
 #[track_caller]
 fn run(cluster: &Cluster, node: usize, arguments: &[&str]) -> Ran {
     command(&cluster.nodes[node].endpoint(), arguments).output().expect("it runs").into()
@@ -126,7 +126,7 @@ fn items_are_written_read_and_deleted() {
     run(&cluster, 2, &["get", "raw", "note"]).code(3);
     run(&cluster, 2, &["delete", "raw", "note"]).code(3);
 
-    // Any bytes, from a file or a pipe.
+    // Binary values can be supplied from a file or from stdin.
     let bytes: Vec<u8> = (0..=255).collect();
     let file = cluster.dir().join("bytes");
     fs::write(&file, &bytes).unwrap();
@@ -173,7 +173,7 @@ fn tables_are_made_shown_changed_and_deleted() {
     let shown = run(&cluster, 0, &["table", "show", "wishes", "--json"]).code(0).json();
     assert_eq!(shown["reconciler"], "lww");
     assert_eq!(shown["max_value_bytes"], 2048);
-    // What no flag names stays.
+    // `table set` preserves settings that are not given as flags.
     run(&cluster, 0, &["table", "set", "wishes", "--w", "all", "--quorum", "strict"]).code(0);
     let shown = run(&cluster, 0, &["table", "show", "wishes", "--json"]).code(0).json();
     assert_eq!((&shown["reconciler"], &shown["w"]), (&json!("lww"), &json!("all")));
@@ -226,7 +226,7 @@ fn modules_are_checked_pushed_and_listed() {
     let list = run(&cluster, 0, &["reconciler", "list", "--json"]).code(0).json();
     assert_eq!(list["reconcilers"].as_array().map(Vec::len), Some(built_ins().len() + 2), "{list}");
 
-    // Another version, looked at, taken back, and all of it forgotten.
+    // Push a second version, inspect it, roll back, and delete the module.
     let union = prebuilt("cart-union.wasm");
     run(&cluster, 0, &["reconciler", "push", &union, "--name", "mine"]).code(0);
     let shown = run(&cluster, 0, &["reconciler", "show", "mine", "--json"]).code(0).json();
@@ -253,7 +253,7 @@ fn modules_are_checked_pushed_and_listed() {
     run(&cluster, 0, &["reconciler", "delete", "mine", "--yes"]).code(0);
     run(&cluster, 0, &["reconciler", "show", "mine"]).code(3).says("no_such_reconciler");
 
-    // Without a server, too.
+    // `reconciler check` works without a server.
     let alone = |arguments: &[&str]| -> Ran {
         command("http://127.0.0.1:1", arguments).output().expect("it runs").into()
     };
@@ -298,13 +298,13 @@ fn what_goes_wrong_is_one_line_and_a_code() {
     };
     run_at(&nobody, &["get", "raw", "k"]).code(5).says("kinfold dev");
     run_at("ftp://x", &["get", "raw", "k"]).code(2).says("ftp://x");
-    // The next endpoint is asked when nobody is at the first.
+    // The CLI fails over to the next endpoint if the first is unreachable.
     let both = format!("{nobody},{}", cluster.nodes[0].endpoint());
     run_at(&both, &["put", "raw", "spare", "v"]).code(0);
     let flag = ["get", "raw", "spare", "--endpoint", &cluster.nodes[1].endpoint()];
     assert_eq!(run_at(&nobody, &flag).code(0).text(), "v", "a flag wins over the variable");
     run(&cluster, 0, &["get", "nowhere", "k"]).code(3).says("kinfold table list");
-    // A path that nobody has is no item that is not there.
+    // An unknown URL path has a different exit code from a missing item.
     let elsewhere = format!("{}/store", cluster.nodes[0].endpoint());
     run_at(&elsewhere, &["get", "raw", "k"]).code(8).says("no_such_path");
     let misspelt = command(&cluster.nodes[0].endpoint(), &["get", "raw", "spare"])

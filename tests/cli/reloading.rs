@@ -1,4 +1,4 @@
-//! What is said to a node while it runs: its config again, and that clients go elsewhere.
+//! Tests controlling a running node: config reload on SIGHUP, config validation and draining.
 
 use std::fs;
 use std::process::{Command, Stdio};
@@ -17,12 +17,13 @@ fn hang_up(node: &Node) {
     assert!(sent.expect("kill is there").success());
 }
 
-/// A command that asks no node.
+/// Runs a CLI command that needs no server.
 fn alone(arguments: &[&str]) -> Ran {
     command("http://127.0.0.1:1", arguments).output().expect("it runs").into()
 }
 
-/// Without a terminal, which would mean that it has closed.
+/// Returns launch options without a controlling terminal. With a terminal, SIGHUP would shut the
+/// node down.
 fn detached() -> Launch {
     Launch { under: vec!["setsid".to_owned()], ..Launch::default() }
 }
@@ -42,7 +43,7 @@ fn a_hangup_has_a_node_read_its_config_again() {
     until("the table is there", || node.http().get("/v1/tables/more").status == 200);
     let later = "these count after a restart: node.weight";
     until("it names what does not count yet", || node.said().contains(later));
-    // What nobody can use changes nothing.
+    // An invalid config is rejected, and the previous one stays in effect.
     fs::write(&file, "[node]\nname = \"\"\n").expect("it is written");
     hang_up(node);
     until("it says so", || node.said().contains("what was read before still counts"));

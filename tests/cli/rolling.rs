@@ -1,5 +1,5 @@
-//! Nodes restarted one after the other, behind a load balancer that looks every two seconds, for
-//! clients that keep their connections and never ask twice.
+//! Tests a rolling restart behind a load balancer that runs health checks every two seconds, with
+//! keep-alive clients that never retry.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -9,12 +9,10 @@ use kinfold_client::Request;
 
 use crate::common::{Cluster, Http, Plan, StopWhenDropped, item, until};
 
-/// How often the load balancer looks.
 const LOOK: Duration = Duration::from_secs(2);
-/// How many clients there are.
 const CLIENTS: usize = 4;
 
-/// What the load balancer knows.
+/// A simulated load balancer: the health of each node, shared with the client threads.
 struct Balancer {
     is_healthy: Vec<AtomicBool>,
     is_over: AtomicBool,
@@ -37,7 +35,8 @@ impl Balancer {
         self.is_healthy[node].load(Ordering::Relaxed)
     }
 
-    /// One client: stays with its node for as long as that is healthy. Returns what failed.
+    /// Sends requests until stopped, switching nodes only when the current one is unhealthy.
+    /// Returns the errors.
     fn work(&self, client: usize, nodes: &[Http]) -> Vec<String> {
         let mut failures = Vec::new();
         let (mut node, mut round) = (client % nodes.len(), 0_u64);
@@ -72,7 +71,7 @@ fn a_rolling_restart_fails_no_request() {
     };
     let addresses = cluster.nodes.iter().map(|node| node.address());
     let addresses: Vec<String> = addresses.collect();
-    // Each client has connections of its own, and keeps them.
+    // Each client has its own keep-alive connections.
     let connect = || -> Vec<Http> {
         let nodes = addresses.iter();
         nodes.map(|node| Http::at(std::slice::from_ref(node))).collect()

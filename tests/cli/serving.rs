@@ -1,4 +1,4 @@
-//! `kinfold serve` and `kinfold dev`: how they begin, and how they end.
+//! Tests the startup and shutdown of `kinfold serve`.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,7 +11,7 @@ use crate::common::{
     Cluster, Expect, Launch, Node, Plan, forget, free_port, item, signals, until, wait, watch,
 };
 
-/// Runs `kinfold serve` with this config file to its end.
+/// Runs `kinfold serve` with the given config text and waits for it to exit.
 fn serve(dir: &Path, text: &str) -> Ran {
     let path: PathBuf = dir.join("node.toml");
     fs::write(&path, text).unwrap();
@@ -60,12 +60,12 @@ fn a_port_that_is_taken_and_a_table_that_cannot_be_are_told_at_the_start() {
     let text = format!("{}[tables.x]\nreconciler = \"nobody\"\n", node(free_port()));
     let ran = serve(dir.path(), &text);
     assert_eq!(ran.code, Some(2), "{}", ran.stderr);
-    // A thread of the store's may still say something after it.
+    // Search all lines, because a store thread may log after the error.
     let is_reason = |line: &str| line.contains("tables.x") && line.contains("nobody");
     assert!(ran.stderr.lines().any(is_reason), "{}", ran.stderr);
 }
 
-/// A node's process whose log goes into a pipe, and the pipe's other end.
+/// Starts a node with stderr piped. Returns the process and the read end of the pipe.
 fn with_piped_log(node: &Node, dir: &Path) -> (Child, ChildStderr) {
     let config = dir.join(&node.name).join("node.toml");
     let arguments = ["serve", "--log", "debug", "--config", config.to_str().unwrap()];
@@ -82,7 +82,7 @@ fn nobody_waits_for_those_who_read_a_log() {
     let node = &cluster.nodes[0];
     for reader_goes in [true, false] {
         let (mut child, log) = with_piped_log(node, cluster.dir());
-        // The reader goes away, or stays and reads nothing.
+        // Either close the pipe, or keep it open without reading.
         let log = if reader_goes {
             drop(log);
             None
@@ -90,7 +90,7 @@ fn nobody_waits_for_those_who_read_a_log() {
             Some(log)
         };
         node.wait_ready();
-        // Each request writes some lines at this level: more than a pipe holds.
+        // At debug level, these requests log more than the pipe buffer holds.
         for round in 0..2_000 {
             let key = format!("{round}-{}", "k".repeat(100));
             node.http().put(&item("raw", key), "v").is(204);
@@ -112,7 +112,7 @@ fn a_node_goes_on_serving_until_load_balancers_have_noticed() {
     until("it says that it stops", || node.not_ready().is_some());
     node.http().put(&item("raw", "late"), "v").is(204);
     assert_eq!(node.http().get(&item("raw", "late")).is(200).text(), "v");
-    // Whoever asks twice does not want to wait.
+    // A second SIGTERM skips the stop delay.
     assert_eq!(node.stop().code(), Some(130));
 }
 
@@ -121,7 +121,8 @@ fn a_node_starts_with_few_addresses_for_its_memory() {
     let tables = "[tables.baskets]\nn = 1\nreconciler = \"cart-union\"\n";
     let cluster = Cluster::prepare(1, Plan::with(tables));
     let node = &cluster.nodes[0];
-    // 1 GB, of which it takes a fifth: a stack for each thread, and what it uses.
+    // Limit the address space to 1 GB. The node needs about a fifth of that for thread stacks and
+    // heap.
     let limited = ["sh", "-c", "ulimit -v 1000000; exec \"$@\"", "sh"];
     node.set_launch(Launch { under: limited.map(str::to_owned).to_vec(), ..Launch::default() });
     node.start();
@@ -134,12 +135,12 @@ fn a_node_starts_with_few_addresses_for_its_memory() {
     assert!(node.said().contains("few addresses"), "{}", node.said());
 }
 
-/// By thread of a process: its name, and how the system schedules it (proc(5), field 41).
+/// Returns the name and scheduling policy of each thread of a process (proc(5), `stat` field 41).
 #[cfg(target_os = "linux")]
 fn policies(pid: u32) -> Vec<(String, u32)> {
     let tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("a process");
     let told = tasks.filter_map(|task| {
-        // A thread may end while one looks.
+        // Skip threads that exit during the listing.
         let stat = fs::read_to_string(task.expect("a thread").path().join("stat")).ok()?;
         let (name, fields) = stat.rsplit_once(") ").expect("a name in parentheses");
         let (_, name) = name.split_once('(').expect("a name in parentheses");

@@ -1,5 +1,4 @@
-//! `kinfold reconciler simulate`: what it says of modules that converge and of
-//! those that do not, and what it ends with. Also tests the report of `kinfold simulate`.
+//! Tests the output and exit codes of `kinfold reconciler simulate` and `kinfold simulate`.
 
 use std::fs;
 
@@ -30,11 +29,11 @@ fn a_lawful_module_converges() {
     assert_eq!(played.json()["verdict"], "converges");
     assert!(figures["folds"]["compared"].as_u64() > Some(0), "{figures}");
     assert!(figures["folds"]["max_fuel"].as_u64() > Some(0), "{figures}");
-    // The same seed gives the same run, in another process too.
+    // The same seed reproduces the run in another process.
     assert_eq!(simulate(&arguments).code(0).json(), played.json());
 }
 
-/// `misbehave` strings the values together when they ask for nothing else.
+/// The `misbehave` test module concatenates its inputs by default, so it diverges.
 #[test]
 fn a_concatenation_is_shown_with_the_command_that_plays_it_again() {
     let folder = tempfile::tempdir().unwrap();
@@ -51,7 +50,7 @@ fn a_concatenation_is_shown_with_the_command_that_plays_it_again() {
     assert!(text.contains("^"), "what differs is marked: {text}");
     let found = found.says("does not converge").says("--seed");
 
-    // What it says to play again finds the same.
+    // The printed replay command must reproduce the same counterexample.
     let (_, again) = text.split_once("again: kinfold ").expect("a command");
     let again: Vec<&str> = again.lines().next().expect("a line").split(' ').collect();
     let again: Ran = command("http://127.0.0.1:1", &again).output().expect("it runs").into();
@@ -77,7 +76,7 @@ fn what_cannot_be_tried_is_said() {
     simulate(&["no-such.wasm"]).code(1).says("no-such.wasm");
 }
 
-/// A single seed cannot run every check, and that does not fail the command.
+/// The command succeeds even though a single seed does not exercise every check.
 #[test]
 fn simulate_reports_how_often_each_check_ran() {
     let run = |more: &[&str]| -> Ran {

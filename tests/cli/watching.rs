@@ -1,4 +1,5 @@
-//! What operators watch: metrics, the alerts and the dashboard that ask for them, and their page.
+//! Checks that the exported metrics, alert rules, Grafana dashboard and monitoring docs are
+//! consistent.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -7,7 +8,8 @@ use std::path::Path;
 use super::{cluster, run};
 use crate::common::{Expect, item};
 
-/// Metrics that come from elsewhere, or only from a cluster with keys and certificates.
+/// Metrics that the test cluster does not export, because they require backups, authentication or
+/// TLS.
 const ELSEWHERE: [&str; 5] = [
     "kinfold_backup_finished_seconds",
     "kinfold_certificate_days_left",
@@ -21,7 +23,7 @@ fn read(path: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The metrics that a text names, without what Prometheus adds to them.
+/// Extracts the metric names in a text, without Prometheus suffixes such as `_total`.
 fn named(text: &str) -> BTreeSet<String> {
     let is_word = |byte: char| byte.is_ascii_alphanumeric() || byte == '_';
     let words = text.split(|byte| !is_word(byte));

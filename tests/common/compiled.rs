@@ -1,7 +1,8 @@
-//! Compiled modules, handed from one node to the next: each node of a test would spend a second of a
-//! processor on the same ones.
+//! A compiled-module cache shared by all test nodes. Without it, each node would spend a CPU second
+//! compiling the same modules.
 //!
-//! A node takes only what its own compiler made of the same bytes; see `reconcile/wasm/compiled.rs`.
+//! Sharing is safe, because a node only loads code that an identical compiler produced from
+//! identical module bytes.
 
 use std::fs;
 use std::io::{BufRead, BufReader};
@@ -10,10 +11,9 @@ use std::process::{Command, Stdio};
 use std::sync::Once;
 use std::sync::atomic::{AtomicU32, Ordering};
 
-/// Where they are between two nodes.
 const SHARED: &str = concat!(env!("CARGO_TARGET_TMPDIR"), "/kinfold/compiled");
 
-/// Gives a node that starts what others have compiled.
+/// Copies the shared cache into a node's data directory before it starts.
 pub fn lend(data_dir: &Path) {
     static BUILT_INS: Once = Once::new();
     BUILT_INS.call_once(compile_built_ins);
@@ -30,7 +30,7 @@ fn compile_built_ins() {
         .spawn()
         .expect("the program runs");
     super::watch(&child);
-    // It prints one line when its modules are compiled.
+    // `kinfold dev` prints one line once its modules are compiled.
     let mut stdout = BufReader::new(child.stdout.take().expect("a pipe"));
     stdout.read_line(&mut String::new()).expect("UTF-8");
     super::signals::terminate(&child);
@@ -38,12 +38,13 @@ fn compile_built_ins() {
     super::forget(&child);
 }
 
-/// Keeps what a node has compiled.
+/// Adds the modules that a node has compiled to the shared cache.
 pub fn keep(data_dir: &Path) {
     copy(&data_dir.join("compiled"), Path::new(SHARED));
 }
 
-/// Copies what is not there yet. It is no harm if that fails: the node compiles then.
+/// Copies the compiled files that are missing from `to`. Errors are ignored, because a node can
+/// always recompile.
 fn copy(from: &Path, to: &Path) {
     let Ok(files) = fs::read_dir(from) else {
         return;
@@ -54,7 +55,7 @@ fn copy(from: &Path, to: &Path) {
         if !is_code || made.exists() || fs::create_dir_all(to).is_err() {
             continue;
         }
-        // Whole or not at all, since others look at the same time.
+        // Copy to a temporary name and rename, so that concurrent readers never see a partial file.
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let (process, number) = (std::process::id(), NEXT.fetch_add(1, Ordering::Relaxed));
         let unique = format!("{}.{process}.{number}", name.to_string_lossy());

@@ -1,4 +1,4 @@
-//! HTTP without `async`, and what tests expect of answers.
+//! A blocking HTTP client for tests, and assertions on its responses.
 
 use std::sync::OnceLock;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use kinfold_client::{Access, Client, ClientError, DEFAULT_TIMEOUT, Reply, Reques
 use serde_json::Value;
 use tokio::runtime::Runtime;
 
-/// One runtime for all clients of a test binary.
+/// Returns the Tokio runtime shared by all clients in a test binary.
 pub fn runtime() -> &'static Runtime {
     static RUNTIME: OnceLock<Runtime> = OnceLock::new();
     RUNTIME.get_or_init(|| {
@@ -23,45 +23,45 @@ pub fn runtime() -> &'static Runtime {
     })
 }
 
-/// The path of an item without a sort key.
+/// Returns the URL path of an item that has no sort key.
 pub fn item(table: &str, key: impl AsRef<[u8]>) -> String {
     item_path(table, key.as_ref(), None)
 }
 
-/// How long an answer may take, unless a test says so: a node checks an uploaded module for up to a
-/// minute, and a busy machine takes its time over the rest.
+/// Default request timeout. It is generous, because checking an uploaded module can take a minute
+/// and the machine may be busy.
 const PATIENCE: Duration = Duration::from_secs(180);
 
-/// A client of one or several nodes that blocks the thread that uses it.
+/// A blocking HTTP client for one or more nodes.
 #[derive(Clone)]
 pub struct Http {
     client: Client,
 }
 
 impl Http {
-    /// A client of the nodes on these ports.
+    /// Creates a client for the nodes on these localhost ports.
     pub fn to(ports: &[u16]) -> Self {
         let at = |port: &u16| format!("127.0.0.1:{port}");
         Http::at(&ports.iter().map(at).collect::<Vec<_>>())
     }
 
-    /// A client of the nodes at these addresses.
+    /// Creates a client for the nodes at these addresses.
     pub fn at(addresses: &[String]) -> Self {
         Http::with_timeout(&addresses.join(","), PATIENCE)
     }
 
-    /// A client of the node at this address that gives up after so long.
+    /// Creates a client with a custom request timeout.
     pub fn with_timeout(address: &str, timeout: Duration) -> Self {
         Http { client: Client::with_timeout(address, timeout).expect("an endpoint") }
     }
 
-    /// A client that shows a key, and believes certain authorities.
+    /// Creates a client with an access key and trusted certificate authorities.
     pub fn with_access(endpoint: &str, access: &Access) -> Self {
         let client = Client::with_access(endpoint, DEFAULT_TIMEOUT, access);
         Http { client: client.expect("an endpoint") }
     }
 
-    /// Sends a request; an error only when there is no answer.
+    /// Sends a request. Fails only if no response arrives, not on an HTTP error status.
     pub fn try_send(&self, request: Request) -> Result<Reply, ClientError> {
         runtime().block_on(self.client.send(request))
     }
@@ -85,7 +85,7 @@ impl Http {
         self.send(Request::put(path, body))
     }
 
-    /// Writes with the context of a read.
+    /// Writes a value with the causal context from an earlier read.
     #[track_caller]
     pub fn put_with(&self, path: &str, body: impl Into<bytes::Bytes>, token: &str) -> Reply {
         self.send(Request::put(path, body).context(token).expect("a token"))
@@ -101,29 +101,29 @@ impl Http {
         self.send(Request::delete(path))
     }
 
-    /// Applies an operation to an item and returns the new view.
+    /// Applies an operation to an item and returns the resulting value.
     #[track_caller]
     pub fn operate(&self, item: &str, operation: Value) -> Value {
         let reply = self.post(&format!("{item}/operations"), operation.to_string());
         reply.is(200).document()
     }
 
-    /// The raw siblings of an item.
+    /// Reads an item's unmerged siblings.
     #[track_caller]
     pub fn siblings(&self, item: &str) -> Vec<Sibling> {
         self.get(&format!("{item}?siblings=true")).is(200).siblings()
     }
 }
 
-/// A request with one more header.
+/// Adds a header to a request.
 pub fn with(request: Request, name: &'static str, value: &str) -> Request {
     request.header(HeaderName::from_static(name), value).expect("a header")
 }
 
-/// One sibling as `application/json` shows it.
+/// A sibling parsed from a JSON response.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Sibling {
-    /// None for a tombstone.
+    /// The sibling's value, or `None` for a tombstone.
     pub value: Option<Vec<u8>>,
     pub content_type: String,
     pub written_at: String,
@@ -134,19 +134,19 @@ fn shorten(text: &str) -> String {
     text.chars().take(1_000).collect()
 }
 
-/// What tests say about answers. A failure shows the whole answer.
+/// Assertions and accessors for HTTP responses. A failed assertion prints the response.
 pub trait Expect {
-    /// The answer, if it has this status.
+    /// Asserts the status code and returns the response.
     fn is(self, status: u16) -> Self;
-    /// The detail of a refusal with this status and code.
+    /// Asserts an error response with this status and error code, and returns its detail message.
     fn refused(self, status: u16, code: &str) -> String;
-    /// The context token.
+    /// Returns the causal context token. Panics if the header is missing.
     fn token(&self) -> String;
-    /// The body as text.
+    /// Returns the body as UTF-8 text.
     fn text(&self) -> String;
-    /// The body as JSON.
+    /// Parses the body as JSON.
     fn document(&self) -> Value;
-    /// The siblings of a 300, or of `?siblings=true`, in the order of their values.
+    /// Parses the siblings of a 300 or `?siblings=true` response, sorted by value.
     fn siblings(&self) -> Vec<Sibling>;
 }
 
@@ -218,7 +218,7 @@ impl Expect for Reply {
     }
 }
 
-/// The values of siblings, tombstones left out.
+/// Returns the siblings' values, skipping tombstones.
 pub fn values(siblings: &[Sibling]) -> Vec<&[u8]> {
     siblings.iter().filter_map(|sibling| sibling.value.as_deref()).collect()
 }

@@ -1,9 +1,9 @@
-//! Checks the logs of nodes, of whichever release, for signs of incompatibility.
+//! Checks node logs for errors that indicate an incompatibility between releases.
 
 use super::Cluster;
 
-/// What no node may say, however mixed its company is. Every line of the level
-/// `ERROR` counts too, but for [`SILENCE`].
+/// Text that must not appear in any log, even in a mixed-version cluster. `ERROR` lines are also
+/// forbidden, except [`UNREACHABLE_PEERS_MESSAGE`].
 const TROUBLE: &[&str] = &[
     "damaged",
     "panicked",
@@ -14,11 +14,10 @@ const TROUBLE: &[&str] = &[
     "will not talk",
 ];
 
-/// What a node says of others that do not answer. It is true, and no trouble, when
-/// a test stops them first.
+/// The error that a node logs about unreachable peers. It is expected when a test has stopped them.
 const SILENCE: &str = "members do not answer";
 
-/// No node has met anything that it took for damage or could not read.
+/// Asserts that no node has logged corruption, an undecodable message or another unexpected error.
 #[track_caller]
 pub fn assert_untroubled(cluster: &Cluster) {
     let troubled = |line: &&str| {

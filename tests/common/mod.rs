@@ -1,12 +1,11 @@
-//! A cluster of real processes: what every black-box test stands on.
+//! Test harness that runs a cluster of real server processes.
 //!
-//! Promises: each node is its own `kinfold serve` with its own config file, data
-//! directory and port; nothing is shared with another test's cluster; a test
-//! waits for conditions, never for time to pass; when a test fails, what its
-//! nodes said is shown; no process outlives its test binary, however that ends
-//! (see [`reaper`]).
+//! Guarantees: each node is a separate `kinfold serve` process with its own config file, data
+//! directory and port, and clusters share no state. Tests wait for conditions instead of sleeping.
+//! Node logs are printed when a test fails. No process outlives its test binary, even if the binary
+//! is killed (see [`reaper`]).
 
-// Every test binary compiles this file and uses a part of it.
+// Each test binary includes this module but uses only part of it.
 #![allow(dead_code, unused_imports)]
 
 mod compiled;
@@ -39,17 +38,17 @@ pub use reaper::{StopWhenDropped, forget, remove_at_end, watch};
 pub use shared::{Shared, SharedCluster};
 pub use wait::{eventually, until};
 
-/// The binary under test.
+/// Path of the `kinfold` binary under test.
 pub const KINFOLD: &str = env!("CARGO_BIN_EXE_kinfold");
-/// How often a cluster is tried with other ports when some were taken between
-/// their choice and their use.
+/// Number of attempts to start a cluster. An attempt fails if another process takes a port before
+/// the node binds it.
 const MAX_PORT_TRIES: u32 = 5;
-/// Ports are taken from here: below those that the system gives to outgoing
-/// connections, so that none of these takes the port of a node that is down.
+/// Listen ports for test nodes. The range is below the ephemeral ports, so that an outgoing
+/// connection cannot take the port of a stopped node.
 const PORTS: std::ops::Range<u32> = 12_000..30_000;
-/// How many nodes hold a partition unless a plan says otherwise.
+/// Replication factor of a partition, unless a test configures another.
 const REPLICAS: usize = 3;
-/// How much of a node's log is shown when a test fails, in lines.
+/// Number of trailing log lines printed per node when a test fails.
 const SHOWN_LOG_LINES: usize = 60;
 
 /// Reports that the current test, or a part of it, cannot run on this machine.
@@ -62,11 +61,11 @@ pub fn skipped(reason: &str) {
     std::io::stderr().write_all(line.as_bytes()).expect("stderr is writable");
 }
 
-/// A port that nobody listens on now.
+/// Returns a TCP port that is currently unused.
 pub fn free_port() -> u16 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     loop {
-        // Test binaries that run side by side begin at different places.
+        // Offset by the process id, so that concurrent test binaries try different ports.
         let step = NEXT.fetch_add(1, Ordering::Relaxed);
         let span = PORTS.end - PORTS.start;
         let port = (PORTS.start + (std::process::id().wrapping_mul(97) + step) % span) as u16;
@@ -76,32 +75,32 @@ pub fn free_port() -> u16 {
     }
 }
 
-/// What the nodes of a cluster are told, besides their names and ports.
+/// Config shared by all nodes of a test cluster.
 #[derive(Clone, Default)]
 pub struct Plan {
-    /// Further TOML, like `[tables.raw]`.
+    /// TOML appended to each node's config file, such as `[tables.raw]`.
     pub toml: String,
 }
 
 impl Plan {
-    /// Nodes with these tables and sections.
+    /// Creates a cluster config with the given TOML sections.
     pub fn with(toml: &str) -> Self {
         Plan { toml: toml.to_owned() }
     }
 }
 
-/// How the process of a node is started, besides its arguments.
+/// Options for starting a node's process.
 #[derive(Clone, Default)]
 pub struct Launch {
-    /// A command that runs it in its own place, like `nsenter …`.
+    /// A command prefix that execs the binary, such as `nsenter …`.
     pub under: Vec<String>,
-    /// All of its environment.
+    /// The complete environment of the process; nothing is inherited.
     pub env: Vec<(String, String)>,
-    /// Further arguments.
+    /// Extra arguments for `kinfold serve`.
     pub args: Vec<String>,
 }
 
-/// One node: what is on disk of it, and the process when it runs.
+/// A test node: its directory, and its process while it is running.
 pub struct Node {
     pub name: String,
     host: String,
@@ -110,7 +109,7 @@ pub struct Node {
     program: Mutex<PathBuf>,
     launch: Mutex<Launch>,
     process: Mutex<Option<Child>>,
-    /// Kept for as long as the tests run, since it may be replaced while others use it.
+    /// The node's HTTP client. Leaked, because it may be replaced while other threads use it.
     http: RwLock<&'static Http>,
 }
 
@@ -130,28 +129,28 @@ impl Node {
         }
     }
 
-    /// Says how its process is to be started from now on.
+    /// Sets the launch options for subsequent starts.
     pub fn set_launch(&self, launch: Launch) {
         *self.launch.lock().unwrap_or_else(PoisonError::into_inner) = launch;
     }
 
-    /// Says which further arguments it gets from its next start on.
+    /// Sets extra command-line arguments for subsequent starts.
     pub fn set_args(&self, args: &[&str]) {
         let mut launch = self.launch.lock().unwrap_or_else(PoisonError::into_inner);
         launch.args = args.iter().map(|arg| (*arg).to_owned()).collect();
     }
 
-    /// Says which program it is from its next start on: another release, say.
+    /// Sets the binary for subsequent starts, for example an older release.
     pub fn set_program(&self, program: &Path) {
         *self.program.lock().unwrap_or_else(PoisonError::into_inner) = program.to_owned();
     }
 
-    /// `host:port`.
+    /// Returns the node's address as `host:port`.
     pub fn address(&self) -> String {
         format!("{}:{}", self.host, self.port)
     }
 
-    /// As the command line wants it.
+    /// Returns the node's URL, as passed to `--endpoint`.
     pub fn endpoint(&self) -> String {
         format!("http://{}", self.address())
     }
@@ -160,7 +159,7 @@ impl Node {
         self.dir.join("data")
     }
 
-    /// Forgets everything but compiled code, which only costs time to make again.
+    /// Deletes the node's data, except the compiled-module cache, which is slow to rebuild.
     pub fn forget(&self) {
         for entry in fs::read_dir(self.data_dir()).expect("a data directory") {
             let path = entry.expect("an entry").path();
@@ -172,7 +171,7 @@ impl Node {
         }
     }
 
-    /// The names of the members that this node knows.
+    /// Returns the names of the cluster members known to this node.
     pub fn members(&self) -> Vec<String> {
         let view = self.try_view().expect("the node runs");
         let members = view["members"].as_array().expect("members");
@@ -195,7 +194,7 @@ impl Node {
         self.write_config(&text);
     }
 
-    /// Gives the node this config file, and nothing besides.
+    /// Replaces the node's config file with exactly `text`.
     pub fn write_config(&self, text: &str) {
         fs::write(self.dir.join("node.toml"), text).expect("a config file");
     }
@@ -204,7 +203,7 @@ impl Node {
         self.process.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts the process; does not wait until it serves.
+    /// Starts the node's process without waiting for it to become ready.
     pub fn start(&self) {
         let mut process = self.lock();
         assert!(process.is_none(), "node {} runs already", self.name);
@@ -224,7 +223,7 @@ impl Node {
             .args(["serve", "--log", "info", "--config"])
             .arg(self.dir.join("node.toml"))
             .args(&launch.args)
-            // What the tests' own environment says of nodes is not meant for these.
+            // Do not let the test runner's environment variables configure the node.
             .env_clear()
             .envs(launch.env.iter().map(|(name, value)| (name, value)))
             .stdin(Stdio::null())
@@ -236,12 +235,12 @@ impl Node {
         *process = Some(child);
     }
 
-    /// The number of its process.
+    /// Returns the node's process id. Panics if the node is not running.
     pub fn pid(&self) -> u32 {
         self.lock().as_ref().expect("the node runs").id()
     }
 
-    /// `kill -9`, at once and without a word.
+    /// Kills the node with SIGKILL and waits for it to exit.
     pub fn kill9(&self) {
         let mut child = self.lock().take().expect("the node runs");
         child.kill().expect("it can be killed");
@@ -249,7 +248,7 @@ impl Node {
         child.wait().expect("it ends");
     }
 
-    /// SIGTERM, and waits for the end.
+    /// Stops the node with SIGTERM and returns its exit status.
     pub fn stop(&self) -> ExitStatus {
         let mut child = self.lock().take().expect("the node runs");
         signals::terminate(&child);
@@ -258,18 +257,17 @@ impl Node {
         status
     }
 
-    /// Stops the process in its tracks: its connections stay, its answers do not
-    /// come.
+    /// Suspends the node with SIGSTOP. Its connections stay open, but it does not respond.
     pub fn pause(&self) {
         signals::stop(self.lock().as_ref().expect("the node runs"));
     }
 
-    /// Lets a paused process go on.
+    /// Resumes a paused node with SIGCONT.
     pub fn resume(&self) {
         signals::signal(self.lock().as_ref().expect("the node runs"), "CONT");
     }
 
-    /// Whether the process has ended by itself.
+    /// Returns true if the process has exited or was never started.
     pub fn has_ended(&self) -> bool {
         let mut process = self.lock();
         let ended = match process.as_mut() {
@@ -282,12 +280,12 @@ impl Node {
         ended
     }
 
-    /// Whether a process of it is there, as far as anyone has looked.
+    /// Returns true if the process was started and its exit has not been observed yet.
     pub fn is_started(&self) -> bool {
         self.lock().is_some()
     }
 
-    /// Waits until the process has ended by itself, and says how.
+    /// Waits for the process to exit on its own and returns its exit status.
     #[track_caller]
     pub fn wait_end(&self) -> ExitStatus {
         let mut child = self.lock().take().expect("the node runs");
@@ -296,7 +294,7 @@ impl Node {
         status
     }
 
-    /// What the node said so far.
+    /// Returns the node's log output so far.
     pub fn said(&self) -> String {
         fs::read_to_string(self.log()).unwrap_or_default()
     }
@@ -305,12 +303,12 @@ impl Node {
         *self.http.read().expect("whole")
     }
 
-    /// Says how the node is spoken to from now on.
+    /// Replaces the HTTP client used for this node, for example to add credentials.
     pub fn speak(&self, http: Http) {
         *self.http.write().expect("whole") = Box::leak(Box::new(http));
     }
 
-    /// What `/readyz` says: nothing when the node serves.
+    /// Returns the reason that `/readyz` fails, or `None` if the node is ready.
     pub fn not_ready(&self) -> Option<String> {
         match self.http().try_send(Request::get("/readyz")) {
             Ok(reply) if reply.status == 200 => None,
@@ -319,14 +317,14 @@ impl Node {
         }
     }
 
-    /// `GET /v1/cluster`, as long as somebody listens.
+    /// Fetches `GET /v1/cluster`. Fails if the node is unreachable.
     pub fn try_view(&self) -> Result<Value, String> {
         let reply =
             self.http().try_send(Request::get("/v1/cluster")).map_err(|error| error.to_string())?;
         reply.json().map_err(|error| error.to_string())
     }
 
-    /// How many members this node sees up.
+    /// Returns the number of members that this node considers up.
     pub fn sees_up(&self) -> Result<usize, String> {
         let view = self.try_view()?;
         let members = view["members"].as_array().ok_or("no members")?;
@@ -334,7 +332,7 @@ impl Node {
         Ok(members.iter().filter(up).count())
     }
 
-    /// Waits until the node serves.
+    /// Waits until the node's readiness check passes.
     #[track_caller]
     pub fn wait_ready(&self) {
         eventually(&format!("node {} is ready", self.name), || {
@@ -343,7 +341,7 @@ impl Node {
         compiled::keep(&self.data_dir());
     }
 
-    /// The hints that this node holds for each other one that it holds some for.
+    /// Returns the number of hints that this node holds for each peer, omitting zeros.
     pub fn hints(&self) -> BTreeMap<String, u64> {
         let view = self.try_view().expect("the node runs");
         let members = view["members"].as_array().expect("members");
@@ -355,7 +353,7 @@ impl Node {
     }
 }
 
-/// Waits for a process that was asked to end.
+/// Waits for a child process to exit. Panics on timeout.
 #[track_caller]
 pub fn wait(child: &mut Child) -> ExitStatus {
     eventually("the process ends", || {
@@ -363,25 +361,24 @@ pub fn wait(child: &mut Child) -> ExitStatus {
     })
 }
 
-/// Several nodes, and the folder in which they live.
+/// A test cluster: its nodes and their temporary directory.
 pub struct Cluster {
     pub nodes: Vec<Node>,
     plan: Plan,
     dir: TempDir,
 }
 
-/// The names of nodes, in order.
+/// Node names, by node index.
 pub const NAMES: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 impl Cluster {
-    /// Nodes that have config files, with every one of them as seed, and do not
-    /// run yet.
+    /// Writes the config files for a cluster, with every node as a seed, but does not start it.
     pub fn prepare(count: usize, plan: Plan) -> Self {
         let at = |_| ("127.0.0.1".to_owned(), free_port());
         Cluster::prepare_at((0..count).map(at).collect(), plan)
     }
 
-    /// The same, at these hosts and ports.
+    /// Prepares a cluster on the given hosts and ports without starting it.
     pub fn prepare_at(places: Vec<(String, u16)>, plan: Plan) -> Self {
         let dir =
             tempfile::Builder::new().prefix("kinfold-test-").tempdir().expect("a temporary folder");
@@ -403,12 +400,12 @@ impl Cluster {
         }
     }
 
-    /// The addresses of all nodes, in order.
+    /// Returns the addresses of all nodes, in index order.
     pub fn seeds(&self) -> Vec<String> {
         self.nodes.iter().map(Node::address).collect()
     }
 
-    /// A cluster of this many nodes that see one another.
+    /// Starts a cluster of `count` nodes and waits until it is healthy.
     pub fn start(count: usize, plan: Plan) -> Self {
         for _ in 0..MAX_PORT_TRIES {
             let cluster = Cluster::prepare(count, plan.clone());
@@ -418,27 +415,28 @@ impl Cluster {
             if cluster.settle() {
                 return cluster;
             }
-            // Someone took a port between its choice and its use.
+            // Another process took a port before the node bound it; retry with new ports.
         }
         panic!("no cluster after {MAX_PORT_TRIES} choices of ports");
     }
 
-    /// Starts all prepared nodes, and waits until they see one another.
+    /// Starts all prepared nodes and waits until the cluster is healthy.
     #[track_caller]
     pub fn start_all(&self) {
         self.nodes.iter().for_each(Node::start);
         assert!(self.settle(), "another process took a node's port");
     }
 
-    /// Waits until all running nodes serve and see all nodes up. False when a
-    /// node could not have its port; one that ended otherwise fails the test.
+    /// Waits until all nodes are ready, see each other as up and have no under-replicated
+    /// partitions. Returns false if a node could not bind its port, and panics if one exited for
+    /// another reason.
     #[track_caller]
     pub fn settle(&self) -> bool {
         let count = self.nodes.len();
         eventually("the cluster settles", || {
             for node in &self.nodes {
                 if node.has_ended() {
-                    // Whoever refuses to serve does not come back by itself.
+                    // A node that has exited will not recover, so stop waiting.
                     let last = node.said().lines().last().map(str::to_owned);
                     let last = last.unwrap_or_default();
                     assert!(last.contains("cannot listen"), "node {}: {last}", node.name);
@@ -461,19 +459,19 @@ impl Cluster {
         })
     }
 
-    /// Starts a node again and waits until it serves.
+    /// Starts a stopped node and waits until it is ready.
     #[track_caller]
     pub fn restart(&self, index: usize) {
         self.nodes[index].start();
         self.nodes[index].wait_ready();
     }
 
-    /// A client that talks to this node only.
+    /// Returns an HTTP client connected only to the given node.
     pub fn at(&self, index: usize) -> &Http {
         self.nodes[index].http()
     }
 
-    /// Waits until a node sees another one up, or down.
+    /// Waits until node `observer` reports node `target` as up or down.
     #[track_caller]
     pub fn wait_seen(&self, by: usize, of: usize, up: bool) {
         let name = &self.nodes[of].name;
@@ -495,7 +493,7 @@ impl Cluster {
         });
     }
 
-    /// The indices of an item's preference list, primaries first.
+    /// Returns an item's preference list as node indexes, primaries first.
     pub fn preference(&self, table: &str, key: &str) -> Vec<usize> {
         let path = format!("/v1/cluster/ring/{table}/{key}");
         let running = self.nodes.iter().find(|node| node.lock().is_some());
@@ -504,17 +502,17 @@ impl Cluster {
         places.iter().map(|place| self.index(place["node"].as_str().expect("a name"))).collect()
     }
 
-    /// The index of the node with this name.
+    /// Returns the index of the node with the given name.
     pub fn index(&self, name: &str) -> usize {
         self.nodes.iter().position(|node| node.name == name).expect("a node of this cluster")
     }
 
-    /// The folder of this cluster, for files of the test's own.
+    /// Returns the cluster's temporary directory, where tests may also put files.
     pub fn dir(&self) -> &Path {
         self.dir.path()
     }
 
-    /// What the nodes said last, for whoever reads a failure.
+    /// Prints the tail of each node's log, to help diagnose a test failure.
     fn show_logs(&self) {
         for node in &self.nodes {
             let said = node.said();
@@ -533,7 +531,7 @@ impl Drop for Cluster {
         }
         for node in &self.nodes {
             if let Some(mut child) = node.lock().take() {
-                // It may have ended by itself.
+                // Ignore errors: the process may already have exited.
                 let _ended = child.kill();
                 reaper::forget(&child);
                 let _ended = child.wait();

@@ -1,4 +1,4 @@
-//! Keeps commands that run at idle priority from starving beside other tests.
+//! Prevents commands that run at idle priority from being starved by concurrent tests.
 
 use std::fs;
 use std::process::Command;

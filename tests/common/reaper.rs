@@ -1,8 +1,8 @@
-//! Ends what a test binary leaves behind.
+//! Cleans up child processes and temporary directories when a test binary exits.
 //!
-//! Clusters that tests share live in a static, which is never dropped, and a test binary may be
-//! killed. So a shell watches a pipe that only this process holds. When the pipe closes, the shell
-//! kills the processes that are still watched, and removes temporary folders.
+//! `Drop` is not enough: shared clusters live in statics, and the binary may be killed. A helper
+//! shell therefore reads a pipe that only this process holds. When the pipe closes, the shell kills
+//! the registered processes and removes the registered directories.
 
 use std::io::Write;
 use std::path::Path;
@@ -25,7 +25,7 @@ done
 [ -z "$dirs" ] || rm -rf $dirs
 "#;
 
-// The shell outlives this process by design, so nobody here waits for it.
+// The cleanup shell must outlive this process, so it is never waited for.
 #[allow(clippy::zombie_processes)]
 fn tell(line: &str) {
     static PIPE: OnceLock<Mutex<ChildStdin>> = OnceLock::new();
@@ -40,26 +40,26 @@ fn tell(line: &str) {
         Mutex::new(shell.stdin.take().expect("its input was asked for"))
     });
     let mut pipe = pipe.lock().unwrap_or_else(PoisonError::into_inner);
-    // Without the reaper tests are still right, only less tidy.
+    // Cleanup is best effort, so ignore write errors.
     let _gone = writeln!(pipe, "{line}");
 }
 
-/// Kill this process when the tests are over.
+/// Registers a process to be killed when the test binary exits.
 pub fn watch(child: &Child) {
     tell(&format!("+ {}", child.id()));
 }
 
-/// It is dead or about to be waited for: its number may soon be another's.
+/// Unregisters a process that has exited or is about to be reaped, because its pid may be reused.
 pub fn forget(child: &Child) {
     tell(&format!("- {}", child.id()));
 }
 
-/// Remove this folder when the tests are over.
+/// Registers a directory to be removed when the test binary exits.
 pub fn remove_at_end(dir: &Path) {
     tell(&format!("d {}", dir.display()));
 }
 
-/// Tells the threads of a scope to stop, also when a test fails: the scope waits for them.
+/// Sets a stop flag on drop, so that scoped threads exit even if the test panics.
 pub struct StopWhenDropped<'a>(pub &'a AtomicBool);
 
 impl Drop for StopWhenDropped<'_> {

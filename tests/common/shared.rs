@@ -1,4 +1,4 @@
-//! One cluster for the tests of a file, where each starts from tables or items of its own.
+//! Lets the tests in a file share one cluster. Each test must use its own tables or keys.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -6,14 +6,15 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 
 use super::Cluster;
 
-/// How many shared clusters run at most while no test holds them: as many as files whose tests run
-/// at once. Each takes processor time even when it idles.
+/// Maximum number of shared clusters kept running while unused; about the number of test files that
+/// run concurrently. Even an idle cluster uses CPU.
 const MAX_IDLE: usize = 3;
 
-/// The clusters that tests used last, the very last one at the end.
+/// LRU list that keeps recently used clusters alive, most recent last.
 static USED_LAST: Mutex<VecDeque<Arc<Cluster>>> = Mutex::new(VecDeque::new());
 
-/// A cluster that the tests of a file share. It ends some time after the last of them.
+/// A lazily started cluster shared by several tests. It stops once it is unused and evicted from
+/// the LRU list.
 pub struct SharedCluster(Mutex<Weak<Cluster>>);
 
 impl SharedCluster {
@@ -21,7 +22,7 @@ impl SharedCluster {
         SharedCluster(Mutex::new(Weak::new()))
     }
 
-    /// The cluster; `start` makes it where there is none.
+    /// Returns the shared cluster, calling `start` if it is not running.
     pub fn get(&self, start: impl FnOnce() -> Cluster) -> Shared {
         let mut running = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let cluster = running.upgrade().unwrap_or_else(|| {
@@ -39,7 +40,7 @@ impl SharedCluster {
     }
 }
 
-/// A shared cluster as one test sees it: it shows what the nodes said when that test fails.
+/// A test's reference to a shared cluster, which keeps the cluster running.
 pub struct Shared(Arc<Cluster>);
 
 impl Deref for Shared {

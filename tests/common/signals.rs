@@ -1,27 +1,27 @@
-//! Signals to processes.
+//! Helpers for sending Unix signals to child processes.
 
 use std::fs;
 use std::process::{Child, Command};
 
 use super::until;
 
-/// Sends a signal of this name.
+/// Sends the named signal, such as `HUP`, to a process.
 pub fn signal(child: &Child, name: &str) {
     let sent = Command::new("kill").args(["-s", name, &child.id().to_string()]).status();
     assert!(sent.expect("kill is there").success(), "the process is gone");
 }
 
-/// Asks a process to end.
+/// Sends SIGTERM to a process.
 pub fn terminate(child: &Child) {
     signal(child, "TERM");
 }
 
-/// Stops every thread of a process, and returns when they stand.
+/// Sends SIGSTOP and waits until every thread of the process has stopped.
 pub fn stop(child: &Child) {
     signal(child, "STOP");
     let tasks = format!("/proc/{}/task", child.id());
     let stands = |stat: String| {
-        // After the name in parentheses comes the state.
+        // In `stat`, the state field follows the parenthesized thread name.
         let state = stat.rsplit_once(") ");
         state.is_some_and(|(_, state)| state.starts_with('T'))
     };

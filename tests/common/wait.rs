@@ -1,14 +1,13 @@
-//! Waiting for a condition, which tests do instead of sleeping for a fixed time.
+//! Polling helpers, which tests use instead of fixed sleeps.
 
 use std::thread;
 use std::time::Duration;
 
 use kinfold::clock::{Clock, SystemClock};
 
-/// How long a test waits for anything. It is many times what a busy machine needs, so that only a
-/// condition that never holds runs into it.
+/// Timeout for every wait in a test. It is far more than a busy machine needs, so it only expires
+/// if the condition never holds.
 pub const TIMEOUT: Duration = Duration::from_secs(180);
-/// The pause between two checks of a condition.
 const POLL: Duration = Duration::from_millis(20);
 
 /// Polls until `check` succeeds, and returns its result. Panics with its last error on timeout.

@@ -1,5 +1,4 @@
-//! Dry runs that need a cluster of their own: nodes that are gone, and clients that
-//! go.
+//! Dry run tests that need a dedicated cluster: failed nodes and disconnecting clients.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -18,7 +17,7 @@ fn a_replica_that_is_gone_is_passed_over() {
         conflict(&cluster, "pairs", key, &[r#"{"apple":1}"#, r#"{"pear":1}"#]);
     }
     settle(&cluster, "pairs", &keys, 2);
-    // Stopped in its tracks, it seems up until it has not answered once.
+    // A paused node is considered up until a request to it times out.
     cluster.nodes[1].pause();
     let patient = Http::with_timeout(&cluster.nodes[0].address(), Duration::from_secs(90));
     let body = json!({"reconciler": "cart-union"}).to_string();
@@ -32,7 +31,7 @@ fn a_replica_that_is_gone_is_passed_over() {
     let readers = report["replicas"].to_string();
     assert!(!readers.contains("\"b\""), "{readers}");
 
-    // An item that lay on that node only is missing, and the report says so.
+    // Partitions whose only replica is down are reported as unread.
     let report = dry_run(&cluster.nodes[0], "alone", json!({"reconciler": "cart-union"}));
     assert_eq!(report["complete"], false, "{report}");
     assert!(report["partitions"]["unread"].as_u64() > Some(0), "{report}");
@@ -40,7 +39,7 @@ fn a_replica_that_is_gone_is_passed_over() {
 
 #[test]
 fn one_runs_at_a_time_and_ends_when_nobody_waits() {
-    // Each of these takes all its fuel, and all of them minutes.
+    // Each merge spins until it runs out of fuel, so the whole dry run would take minutes.
     let cluster =
         Cluster::start(1, Plan::with("[sandbox]\nfuel = 2_000_000_000\n[tables.slow]\nn = 1\n"));
     let node = &cluster.nodes[0];
@@ -60,7 +59,7 @@ fn one_runs_at_a_time_and_ends_when_nobody_waits() {
     )
     .expect("it is sent");
     let ask = || node.http().post(&path("slow"), r#"{"reconciler":"lww"}"#);
-    // Its first word says that it runs.
+    // Wait for the first progress event, which shows that the dry run has started.
     let mut said = String::new();
     while !said.contains("progress") {
         let mut more = [0; 1024];
@@ -70,7 +69,7 @@ fn one_runs_at_a_time_and_ends_when_nobody_waits() {
     }
     let detail = ask().refused(503, "overloaded");
     assert!(detail.contains("another dry run"), "{detail}");
-    // Clients are served meanwhile.
+    // Normal requests are still served during the dry run.
     node.http().put(&item("slow", "other"), "x").is(204);
     node.http().get(&item("slow", "other")).is(200);
     drop(first);

@@ -1,4 +1,4 @@
-//! Changes of modules that are in use: tried on what is stored before they are made.
+//! Tests that replacing a module in use first triggers a dry run on the stored items.
 
 use serde_json::{Value, json};
 
@@ -56,7 +56,7 @@ fn what_would_read_otherwise_is_shown_and_wants_a_confirmation() {
         (first.clone(), json!({"apple": 1, "pear": 1}))
     );
 
-    // So does a table that is given another module, and a rollback.
+    // Changing a table's reconciler and rolling back a module also require confirmation.
     let path = "/v1/tables/changing";
     for reconciler in ["lww", "none"] {
         let patch = Request::new(hyper::Method::PATCH, path)
@@ -69,7 +69,7 @@ fn what_would_read_otherwise_is_shown_and_wants_a_confirmation() {
     cluster.at(0).post("/v1/reconcilers/mine/rollback", "{}").refused(409, "needs_confirm");
     cluster.at(0).post("/v1/reconcilers/mine/rollback?confirm=mine", "{}").is(200);
     assert_eq!(current(&cluster, "mine"), first);
-    // What changes nothing is made without a question.
+    // An upload that changes no results needs no confirmation.
     push(&cluster, "mine", "", "cart-union.wasm").is(200);
 }
 
@@ -84,7 +84,7 @@ fn states_stay_well_whichever_version_wrote_them() {
     };
     operate("old", json!({"add": "fig"})).is(200);
     settle(&cluster, "bags", &["old".to_owned()], 1);
-    // Of another data type, which reads no such state.
+    // Replace the module with a different data type, which cannot read the existing state.
     push(&cluster, "bag", "", "pn-counter.wasm").refused(409, "needs_confirm");
     push(&cluster, "bag", "?confirm=bag", "pn-counter.wasm").is(201);
     operate("new", json!({"add": 3})).is(200);
@@ -93,7 +93,7 @@ fn states_stay_well_whichever_version_wrote_them() {
         let read = |key: &str| node.http().get(&item("bags", key)).is(200).document();
         assert_eq!((read("old"), read("new")), (json!({"fig": 2}), json!(3)));
     }
-    // It is told all the same, and every item that is concerned is listed.
+    // Although reads still work, the regression is reported, with a list of the affected items.
     let health = cluster.at(0).get("/v1/reconcilers/bag").is(200).document()["health"].clone();
     assert_eq!(health["regressed_items"], 1, "{health}");
     assert_eq!(health["last_regression"]["item"], item("bags", "old"));

@@ -1,5 +1,5 @@
-//! Dry runs over real processes and real modules: what a module would make of
-//! what a table stores, told before it is live, and nothing changed by it.
+//! Tests dry runs on real nodes. A dry run reports what a candidate module would return for a
+//! table's stored items, without changing anything.
 
 mod alone;
 mod changes;
@@ -41,7 +41,8 @@ reconciler = "or-cart"
 consistency = "strict"
 "#;
 
-/// The shared nodes, for one test at a time: a node makes one dry run at a time.
+/// Exclusive access to the shared cluster, needed because a node executes only one dry run at a
+/// time.
 struct Turn {
     shared: Shared,
     _turn: MutexGuard<'static, ()>,
@@ -55,7 +56,7 @@ impl Deref for Turn {
     }
 }
 
-/// Three nodes for all tests that leave them as they are.
+/// Locks and returns the three-node cluster shared by tests that do not stop nodes.
 fn cluster() -> Turn {
     static CLUSTER: SharedCluster = SharedCluster::new();
     static TURN: Mutex<()> = Mutex::new(());
@@ -87,7 +88,7 @@ fn upload(table: &str, query: &str, bytes: Vec<u8>) -> Request {
         .expect("a header")
 }
 
-/// Blind writes: each is a sibling of those before.
+/// Writes the values without a causal context, so that they become siblings.
 #[track_caller]
 fn conflict(cluster: &Cluster, table: &str, key: &str, values: &[&str]) {
     for (turn, value) in values.iter().enumerate() {
@@ -99,8 +100,8 @@ fn conflict(cluster: &Cluster, table: &str, key: &str, values: &[&str]) {
     }
 }
 
-/// Waits until every replica of these items has all of their siblings: a dry run
-/// reads one replica, and a write answers when a quorum has it.
+/// Waits until every replica of these items has all siblings. A write only waits for a quorum, but
+/// a dry run reads a single replica.
 fn settle(cluster: &Cluster, table: &str, keys: &[String], siblings: usize) {
     for node in &cluster.nodes {
         for key in keys {
@@ -163,7 +164,7 @@ fn a_table_without_a_reconciler_is_shown_what_a_module_would_make_of_its_conflic
             assert_eq!(one["path"], item("wishes", key));
         }
     }
-    // Nothing changed: clients get the siblings as before.
+    // The dry run changed nothing: reads still return siblings.
     for key in &conflicts {
         let reply = cluster.at(1).get(&item("wishes", key)).is(300);
         assert_eq!(reply.siblings().len(), 2);
@@ -238,7 +239,7 @@ fn bytes_are_tried_and_kept_nowhere() {
         let list = node.http().get("/v1/reconcilers").is(200).text();
         assert!(!list.contains(&digest), "{list}");
     }
-    // A module that is no module is refused as an upload of it would be.
+    // An invalid module is rejected with the same error as in a normal upload.
     let refused = node.http().send(upload("wild", "", b"garbage".to_vec()));
     refused.refused(422, "invalid_module");
     node.http().send(upload("wild", "", Vec::new())).refused(422, "invalid_module");
@@ -272,7 +273,7 @@ fn a_data_type_must_be_able_to_read_every_state() {
         assert_eq!(one["candidate"]["outcome"], "failed");
         assert!(one["candidate"]["reason"].is_string());
     }
-    // Each state is what it was.
+    // The stored states are unchanged.
     for key in &keys {
         let view = cluster.at(1).get(&item("carts", key)).is(200).document();
         assert_eq!(view, json!({"apple": 1}));

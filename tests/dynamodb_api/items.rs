@@ -1,4 +1,4 @@
-//! Reads and writes of single items, batches, and PartiQL statements.
+//! Tests DynamoDB single-item reads and writes, batches and PartiQL statements.
 
 use serde_json::json;
 
@@ -146,7 +146,7 @@ fn partiql_statements_insert_update_select_and_delete() {
 fn the_most_deeply_nested_conditions_are_evaluated() {
     let table = Table::create("nested", json!({}));
     table.put(key("a", 1));
-    // The parser accepts 300 levels, and an expression of 4 KB.
+    // The parser allows at most 300 nesting levels and 4 KB per expression.
     let negations = format!("{}pk=:v", "NOT ".repeat(290));
     let alternatives = format!("{}pk=:v{}", "a=b OR c<>d AND(".repeat(235), ")".repeat(235));
     for condition in [negations, alternatives] {

@@ -24,7 +24,7 @@ use tokio::sync::watch;
 
 use self::wait::until;
 
-/// The node under test, and a client of it.
+/// The in-process node under test and a client connected to it.
 struct Server {
     runtime: Runtime,
     client: Client,
@@ -65,7 +65,7 @@ static SERVER: LazyLock<Server> = LazyLock::new(|| {
     Server { runtime, client }
 });
 
-/// Posts a body with these headers.
+/// Sends a POST request with the given body and headers to the DynamoDB endpoint.
 fn post(body: &str, headers: &[(&'static str, &str)]) -> Reply {
     let mut request = Request::post("/", body.to_owned());
     for (name, value) in headers {
@@ -118,7 +118,7 @@ fn rejected(operation: &str, request: Value, exception: &str) -> Value {
     response
 }
 
-/// Returns the members of both objects.
+/// Returns the JSON object `object` extended with the fields of `extra`.
 fn merged(mut object: Value, more: Value) -> Value {
     let Value::Object(more) = more else {
         panic!("{more} is not an object");
@@ -127,7 +127,8 @@ fn merged(mut object: Value, more: Value) -> Value {
     object
 }
 
-/// A `CreateTable` request with the string `pk` as partition key and the number `sk` as sort key.
+/// Builds a `CreateTable` request with the string `pk` as partition key and the number `sk` as sort
+/// key.
 fn definition(name: &str) -> Value {
     json!({
         "TableName": name,
@@ -151,11 +152,11 @@ fn key(pk: &str, sk: i64) -> Value {
     json!({"pk": {"S": pk}, "sk": {"N": sk.to_string()}})
 }
 
-/// A table whose name is added to each request.
+/// A table handle that adds `TableName` to each request.
 struct Table(&'static str);
 
 impl Table {
-    /// Creates a table from [`definition`] with these further members.
+    /// Creates a table from [`table_definition`], with extra request parameters.
     #[track_caller]
     fn create(name: &'static str, more: Value) -> Self {
         call("CreateTable", merged(definition(name), more));
@@ -181,7 +182,7 @@ impl Table {
         self.call("PutItem", json!({"Item": item}));
     }
 
-    /// Reads an item; `null` if it does not exist.
+    /// Reads an item with a consistent read. Returns `null` if it does not exist.
     #[track_caller]
     fn get(&self, key: Value) -> Value {
         self.call("GetItem", json!({"Key": key, "ConsistentRead": true}))["Item"].take()

@@ -1,10 +1,10 @@
-//! `Query` and `Scan`, on tables and on secondary indexes.
+//! Tests `Query` and `Scan` on tables and secondary indexes.
 
 use serde_json::{Value, json};
 
 use crate::{Table, key, key_schema, merged, until};
 
-/// Sort keys in ascending order, which differs from the order of their texts.
+/// Numeric sort keys in ascending order, which differs from their lexicographic order.
 const SORT_KEYS: [i64; 5] = [-21, -2, 0, 9, 10];
 
 fn sort_keys(items: &[Value]) -> Vec<i64> {

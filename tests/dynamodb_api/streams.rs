@@ -1,4 +1,4 @@
-//! DynamoDB Streams, and TTL, whose deletions appear in them.
+//! Tests DynamoDB Streams, including the records of TTL deletions.
 
 use kinfold::clock::{Clock, SystemClock};
 use serde_json::{Value, json};
@@ -10,7 +10,7 @@ fn with_stream(name: &'static str) -> Table {
     Table::create(name, json!({"StreamSpecification": stream}))
 }
 
-/// Reads all shards of a table's stream, from iterators of this type.
+/// Reads the records of all shards of a table's stream, using the given shard iterator type.
 fn records(table: &Table, iterator_type: &str) -> Vec<Value> {
     let arn = table.call("ListStreams", json!({}))["Streams"][0]["StreamArn"].take();
     let stream = call("DescribeStream", json!({"StreamArn": arn}));

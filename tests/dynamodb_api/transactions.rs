@@ -1,10 +1,10 @@
-//! `TransactWriteItems` and `TransactGetItems`.
+//! Tests `TransactWriteItems` and `TransactGetItems`.
 
 use serde_json::{Value, json};
 
 use crate::{Table, call, key, merged, rejected};
 
-/// Enough accounts that they lie in several of the node's four partitions.
+/// Enough accounts to span several of the node's four partitions.
 const ACCOUNTS: [&str; 6] = ["a", "b", "c", "d", "e", "f"];
 
 fn open_accounts(name: &'static str) -> Table {
@@ -15,7 +15,8 @@ fn open_accounts(name: &'static str) -> Table {
     table
 }
 
-/// A transaction that takes these amounts from the accounts, unless one would be overdrawn.
+/// Builds a transaction that withdraws the amounts from the accounts, and fails if any would be
+/// overdrawn.
 fn withdraw(table: &Table, amounts: [u32; 6]) -> Value {
     let update = |(account, amount): (&str, u32)| {
         json!({"Update": table.request(json!({

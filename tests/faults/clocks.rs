@@ -1,11 +1,11 @@
-//! Clocks that are an hour off, and step.
+//! Tests clock skew of an hour or more, and clock jumps.
 
 use super::shim::{Shim, available};
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Expect, Plan, item, until};
 
 const HOUR: i64 = 3_600;
-/// How many operations go well between two steps.
+/// Number of operations that must succeed between two clock jumps.
 const BETWEEN: usize = 60;
 
 fn lied_to(plan: Plan) -> (Cluster, Vec<Shim>) {
@@ -26,7 +26,7 @@ fn clocks_are_an_hour_off_and_step() {
     shims[1].clock_off_by(-HOUR);
     cluster.start_all();
 
-    // Who has seen a write comes after it, whatever the clocks say.
+    // A causally later write wins, regardless of the clocks.
     let path = item("profiles", "p");
     let first = cluster.at(0).put(&format!("{path}?w=all"), "ahead").is(204);
     let read = cluster.at(1).get(&path).is(200);
@@ -49,7 +49,7 @@ fn clocks_are_an_hour_off_and_step() {
             for (shim, offset) in shims.iter().zip(offsets) {
                 shim.clock_off_by(offset + step as i64);
             }
-            // A clock that steps says nothing about who lives.
+            // A clock jump must not affect failure detection.
             for seen in 0..3 {
                 for by in 0..3 {
                     cluster.wait_seen(by, seen, true);
@@ -63,7 +63,8 @@ fn clocks_are_an_hour_off_and_step() {
     });
     heal_and_judge("clocks an hour off", &cluster, &history);
 
-    // A day behind what it wrote last, and yet later.
+    // The node's clock is now a day behind its last write, but the new timestamp must still be
+    // greater.
     let read = cluster.at(1).get(&path).is(200);
     cluster.at(1).put_with(&format!("{path}?w=all"), "last", &read.token()).is(204);
     assert!(written(1) > before, "{} after {before}", written(1));
@@ -85,7 +86,7 @@ fn a_clock_that_is_ahead_ends_nothing() {
         let wanted = format!("{path}{node}?expires=1h&w=all");
         cluster.at(node).put(&wanted, "value").is(204);
     }
-    // Each node goes through its rows, and would remove what it calls ended.
+    // Wait for each node's background scan, which would remove any rows that it considers expired.
     let looked_at = |node: usize| {
         let metrics = cluster.at(node).get("/metrics").is(200).text();
         let mut lines = metrics.lines();

@@ -1,5 +1,5 @@
-//! Too many clients: they are told so at once, before anything is done for them,
-//! and the node stays in its cluster.
+//! Tests load shedding: an overloaded node rejects excess requests before doing any work for them,
+//! and stays in the cluster.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,19 +10,19 @@ use kinfold::clock::{Clock, SystemClock};
 use super::workload::TABLES;
 use crate::common::{Cluster, Expect, Launch, Plan, Request, eventually, item, until};
 
-/// How many files the crowded node may open.
+/// File descriptor limit of the overloaded node.
 const FILES: usize = 600;
-/// What a node holds of bodies at most, see `src/api/gate.rs`.
+/// The node's admission limit on the total size of in-flight request bodies.
 const MAX_ITEM_BYTES: usize = 64 << 20;
 
-/// A client that has begun to send a value.
+/// A PUT request whose body has only been partially sent.
 struct Slow {
     stream: TcpStream,
     left: usize,
 }
 
 impl Slow {
-    /// Sends the head and all but the last byte of a value, or less.
+    /// Sends the request headers and the first `sent` bytes of the body.
     fn begin(cluster: &Cluster, key: &str, bytes: usize, sent: usize) -> Slow {
         let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
         let path = item("raw", key);
@@ -32,14 +32,14 @@ impl Slow {
         Slow { stream, left: bytes - sent }
     }
 
-    /// Sends the rest, and returns the status line.
+    /// Sends the rest of the body and returns the response's status line and headers.
     fn end(mut self) -> String {
         self.stream.write_all(&vec![b'x'; self.left]).expect("it is taken");
         answer(&mut self.stream)
     }
 }
 
-/// What comes back, up to the end of its head.
+/// Reads a response's status line and headers.
 fn answer(stream: &mut TcpStream) -> String {
     let mut text = String::new();
     let mut byte = [0];
@@ -49,7 +49,7 @@ fn answer(stream: &mut TcpStream) -> String {
     text
 }
 
-/// Waits until this many item requests are being carried out.
+/// Waits until at least `count` item requests are in flight on node 0.
 fn wait_in_flight(cluster: &Cluster, count: usize) {
     eventually("the requests are in hand", || {
         let metrics = cluster.at(0).get("/metrics").is(200).text();
@@ -58,7 +58,7 @@ fn wait_in_flight(cluster: &Cluster, count: usize) {
             .find_map(|line| line.strip_prefix("kinfold_requests_in_flight "))
             .expect("a gauge")
             .to_owned();
-        // The request for the metrics is one of them.
+        // The gauge includes the metrics request itself.
         match line.parse::<usize>() {
             Ok(found) if found > count => Ok(()),
             other => Err(format!("{other:?}")),
@@ -86,7 +86,7 @@ fn too_many_requests_are_refused_before_they_are_read() {
     wait_in_flight(&cluster, room);
     refused(&cluster, Request::put(item("raw", "one-more"), "v"));
     refused(&cluster, Request::get(item("raw", "slow-1")));
-    // Others are not meant, and neither are those who look after the node.
+    // Other nodes, and the health and admin endpoints, are unaffected.
     cluster.at(1).put(&item("raw", "elsewhere"), "v").is(204);
     for path in ["/healthz", "/readyz", "/v1/cluster", "/v1/tables"] {
         cluster.at(0).get(path).is(200);
@@ -116,7 +116,7 @@ fn too_many_bytes_are_refused_before_they_are_sent() {
         .collect();
     wait_in_flight(&cluster, count);
     let room = MAX_ITEM_BYTES - count * VALUE_BYTES;
-    // A client that asks first never sends it.
+    // With `Expect: 100-continue`, the request is rejected before its body is sent.
     let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
     let path = item("raw", "one-more");
     write!(
@@ -127,7 +127,7 @@ fn too_many_bytes_are_refused_before_they_are_sent() {
     .expect("it is taken");
     let answer = answer(&mut stream);
     assert!(answer.starts_with("HTTP/1.1 503"), "{answer}");
-    // One whose value fits is served, and so are readers.
+    // Reads, and writes that fit in the remaining budget, still succeed.
     cluster.at(0).put(&item("raw", "small"), "v").is(204);
     assert_eq!(cluster.at(0).get(&item("raw", "small")).is(200).text(), "v");
     for client in slow {
@@ -148,7 +148,7 @@ fn too_many_connections_are_told_so_and_peers_are_let_in() {
     });
     cluster.start_all();
     cluster.at(0).put(&item("raw", "k"), "v").is(204);
-    // As many as a fourth of its files, and some that are turned away.
+    // Exceed the connection limit, which is a quarter of the file descriptor limit.
     let mut idle = Vec::new();
     for _ in 0..FILES / 4 + 10 {
         idle.push(TcpStream::connect(cluster.nodes[0].address()).expect("a connection"));
@@ -168,7 +168,7 @@ fn too_many_connections_are_told_so_and_peers_are_let_in() {
             _ => Err(answer),
         }
     });
-    // Who asks whether it lives is answered, and a peer that starts again is met.
+    // Health checks still succeed, and a restarted peer can still connect.
     let mut stream = TcpStream::connect(cluster.nodes[0].address()).expect("a connection");
     write!(stream, "GET /healthz HTTP/1.1\r\nhost: a\r\n\r\n").expect("it is taken");
     let answer = answer(&mut stream);
@@ -191,10 +191,10 @@ fn too_many_connections_are_told_so_and_peers_are_let_in() {
     });
 }
 
-/// Connections that nobody uses any more would fill the table of files in the end.
+/// Abandoned connections would eventually exhaust the node's file descriptors.
 #[test]
 fn who_is_silent_for_long_is_let_go() {
-    /// The shortest `idle_timeout`, less the second by which the node may round it.
+    /// The minimum `idle_timeout`, minus one second of rounding by the node.
     const SILENCE: Duration = Duration::from_secs(4);
     let cluster = Cluster::start(1, Plan::with("[serving]\nidle_timeout = \"5s\"\n"));
     let address = cluster.nodes[0].address();
@@ -213,7 +213,7 @@ fn who_is_silent_for_long_is_let_go() {
             assert!(answer.starts_with("HTTP/1.1 200"), "{answer}");
         }
         let mut rest = Vec::new();
-        // Ends when the node closes, and not before.
+        // Blocks until the node closes the connection.
         stream.read_to_end(&mut rest).expect("it is closed in order");
         let silence_ms = now_ms() - begun_ms;
         assert!(silence_ms >= SILENCE.as_millis(), "{said:?}: {silence_ms} ms");
@@ -226,7 +226,7 @@ fn who_is_silent_for_long_is_let_go() {
     });
 }
 
-/// The most memory that a process has had, in MiB.
+/// Returns a process's peak resident memory in MiB.
 fn peak_mib(pid: u32) -> u64 {
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("it runs");
     let line = status.lines().find(|line| line.starts_with("VmHWM"));
@@ -244,7 +244,7 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
     for version in 0..VERSIONS {
         cluster.at(0).put(&path, vec![version as u8; 1 << 20]).is(204);
     }
-    // A new process knows of the item once it has gone through its rows.
+    // After a restart, the node learns that the item is large by scanning its rows.
     assert_eq!(cluster.nodes[0].stop().code(), Some(0));
     cluster.restart(0);
     let before = peak_mib(cluster.nodes[0].pid());
@@ -254,7 +254,8 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
         std::thread::scope(|scope| {
             for _ in 0..READERS {
                 scope.spawn(|| {
-                    // A node that got no CPU for a second rejects the requests that waited meanwhile.
+                    // Retry: a node that was starved of CPU for a second rejects the requests that
+                    // queued up meanwhile.
                     let reply = eventually("the node is ready", || {
                         let reply = cluster.at(0).get(&path);
                         if reply.status == 503 && reply.problem().code == "not_ready" {
@@ -268,6 +269,6 @@ fn many_readers_of_a_heavy_item_have_their_turns() {
         });
     }
     let grown = peak_mib(cluster.nodes[0].pid()) - before;
-    // All at once they take 630, in a release build too.
+    // Without queueing, these reads use 630 MiB, even in a release build.
     assert!(grown < 400, "{READERS} readers took {grown} MiB");
 }

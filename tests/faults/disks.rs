@@ -1,4 +1,4 @@
-//! Disks that are full, and disks that do not keep what they were given.
+//! Tests nodes with full disks and failing fsync.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,17 +12,17 @@ use super::shim::{Shim, available};
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Expect, Http, Plan, Request, eventually, item, until};
 
-/// How many operations go well between two faults.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 60;
-/// The exit code of a node whose disk did not take a sync.
+/// Exit code of a node after an fsync failure.
 const EXIT_FAILED_SYNC: i32 = 74;
-/// The size of the values that fill a disk.
+/// Size of each value written to fill the disk.
 const VALUE_BYTES: usize = 8 << 10;
 
-/// A node alone: what it cannot do, nobody does for it.
+/// A single-replica table, so that no other node can mask a disk fault.
 const LONE: &str = "[tables.raw]\nn = 1\nr = 1\nw = 1\n";
 
-/// Puts, and remembers what was acknowledged and what was refused.
+/// Writes values and records which were acknowledged and which were rejected.
 #[derive(Default)]
 struct Told {
     stored: BTreeMap<String, String>,
@@ -31,7 +31,7 @@ struct Told {
 }
 
 impl Told {
-    /// Puts one value. True when it was stored.
+    /// Writes the next value. Returns false if it was rejected because the disk is full.
     #[track_caller]
     fn put(&mut self, http: &Http) -> bool {
         let path = item("raw", format!("k{}", self.next));
@@ -48,7 +48,7 @@ impl Told {
         false
     }
 
-    /// Everything acknowledged is there, nothing refused is.
+    /// Asserts that all acknowledged values are readable and that no rejected value was stored.
     #[track_caller]
     fn check(&self, http: &Http) {
         for (path, value) in &self.stored {
@@ -60,7 +60,7 @@ impl Told {
     }
 }
 
-/// What SQLite itself says of a node's files.
+/// Runs SQLite's integrity check on each database in a data directory.
 #[track_caller]
 fn check_integrity(data_dir: &Path) {
     let mut files = 0;
@@ -79,7 +79,8 @@ fn check_integrity(data_dir: &Path) {
     assert!(files > 0, "{} holds no database", data_dir.display());
 }
 
-/// A lone node meets a disk that is full, twice, and gets room again.
+/// Repeatedly fills and frees a single node's disk, and checks that it keeps its data and resumes
+/// writing.
 fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
     let http = cluster.at(0);
     let mut told = Told::default();
@@ -88,7 +89,7 @@ fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
             assert!(told.put(http));
         }
         set_full(true);
-        // What the files have room for within themselves may still be stored.
+        // Writes may still succeed while the database files have free pages.
         eventually("the disk is full", || {
             if told.put(http) {
                 Err(format!("{} values were stored", told.stored.len()))
@@ -105,7 +106,7 @@ fn a_full_disk_comes_and_goes(cluster: &Cluster, set_full: impl Fn(bool)) {
         told.check(http);
     }
     println!("a full disk: {} stored, {} refused with 507", told.stored.len(), told.refused.len());
-    // Also a crash amid it leaves everything readable.
+    // A crash while the disk is full must not lose data either.
     set_full(true);
     eventually("the disk is full", || if told.put(http) { Err(String::new()) } else { Ok(()) });
     let node = &cluster.nodes[0];
@@ -148,7 +149,7 @@ fn a_full_disk_refuses_writes_and_serves_reads() {
     a_full_disk_comes_and_goes(&cluster, |full| shim.no_space(full));
 }
 
-/// Fills what is left of a file system, or makes room again.
+/// Fills a file system with a ballast file, or removes that file.
 fn set_full(folder: &Path, full: bool) {
     let ballast = folder.join("ballast");
     if !full {
@@ -157,7 +158,7 @@ fn set_full(folder: &Path, full: bool) {
     }
     let mut file = File::create(ballast).expect("a file");
     let zeros = vec![0; 64 << 10];
-    // By pages in the end: not one is left.
+    // Finish with page-sized writes, so that no free page remains.
     for length in [zeros.len(), 4 << 10] {
         while file.write_all(&zeros[..length]).is_ok() {}
     }
@@ -208,7 +209,7 @@ fn a_disk_that_values_have_filled_is_emptied_by_deletions() {
     }
     let path = "/v1/tables/raw?confirm=raw";
     http.delete(path).is(204);
-    // As much as before, and not only what was left.
+    // Write half of the original volume, which only fits if the freed space is reused.
     let mut again = 0;
     until("the room of what was deleted is there again", || {
         let path = item("other", format!("k{again}"));
@@ -257,7 +258,7 @@ fn a_failed_sync_ends_the_process() {
     let last = said.lines().last().unwrap_or_default();
     assert!(last.starts_with("kinfold: node a ends"), "{last}");
     assert!(last.contains("its disk did not keep"), "{last}");
-    // As long as the disk is so, it does not come up to take more.
+    // The node cannot start while fsync keeps failing.
     node.start();
     assert_ne!(node.wait_end().code(), Some(0));
     shim.fail_sync(false);
@@ -268,7 +269,8 @@ fn a_failed_sync_ends_the_process() {
     check_integrity(&node.data_dir());
 }
 
-/// Without its last records, a node would give up its strict items after a loss of power.
+/// If a power failure lost the latest membership records, the node would consider its directory
+/// outdated and discard its strict items.
 #[test]
 fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     if !available() {
@@ -280,7 +282,7 @@ fn a_node_with_strict_tables_syncs_its_records_under_any_durability() {
     let shim = Shim::under(node, cluster.dir());
     node.set_args(&["--durability", "os"]);
     cluster.start_all();
-    // Once the groups have finished their first writes, only membership records are written.
+    // Once the Raft groups have finished their initial writes, only membership records are written.
     node.http().put(&format!("{}?timeout_ms=60000", item("locks", "k")), "v").is(204);
     let modified = || {
         ["items-00.db-wal", "strict/items-00.db-wal"].map(|file| {
@@ -334,7 +336,7 @@ fn a_program_that_reads_a_file_for_long_makes_nobody_wait() {
         count.expect("it reads")
     };
     let seen = count(&reader);
-    // More than the log has room for before its readers are waited for.
+    // Grow the WAL beyond the size at which a checkpoint waits for readers.
     let value = "x".repeat(1 << 20);
     for number in 0..150 {
         let path = item("raw", format!("k{number}"));
@@ -384,7 +386,7 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
         assert!(told.put(cluster.at(1)), "clients do not notice");
     }
     told.check(cluster.at(0));
-    // It hears from the others what it could not store.
+    // The full node's change feed still returns the writes, by reading them from its peers.
     let mut heard = 0;
     until("who follows the table there is told of all", || {
         let (count, next) = changes(&cursor);
@@ -394,10 +396,10 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
     let said = cluster.nodes[1].said();
     let times = said.matches("stores no writes until there is room").count();
     assert_eq!(times, 1, "the log tells it once, and not for each write");
-    // Two full disks of three are too many for w = 2.
+    // With two of three disks full, `w = 2` cannot be met.
     shims[1].no_space(true);
     until("no write is taken", || {
-        // There may be room in a log for the first.
+        // The first writes may still fit into the allocated WAL.
         let reply = cluster.at(1).put(&item("raw", "late"), "x".repeat(VALUE_BYTES));
         !reply.status.is_success()
     });
@@ -411,7 +413,8 @@ fn a_node_with_a_full_disk_has_others_take_its_writes() {
     });
 }
 
-/// Such nodes lack records of their last deeds, as older copies of their directories would.
+/// A node with a full disk cannot persist its latest heartbeats, so after a restart it resembles a
+/// node restored from an old copy.
 #[test]
 fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full() {
     if !available() {
@@ -431,7 +434,8 @@ fn strict_tables_go_on_when_nodes_are_started_again_after_their_disks_were_full(
     for node in &cluster.nodes[1..] {
         until("a record finds no room", || node.data_dir().join("was-full").exists());
     }
-    // The disks stay full until the nodes have used up the heartbeats that their records reserved.
+    // Keep the disks full until the nodes exceed the heartbeat counters reserved in their persisted
+    // membership records.
     std::thread::sleep(std::time::Duration::from_secs(4));
     for node in 1..3 {
         cluster.nodes[node].kill9();

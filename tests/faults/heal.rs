@@ -10,7 +10,7 @@ use kinfold::clock::{Clock, SystemClock};
 
 use crate::common::{Cluster, Node, Request, eventually};
 
-/// Waits until every node serves and sees every other one up.
+/// Waits until every node is ready and sees all peers as up. Returns the elapsed time.
 #[track_caller]
 pub fn full_service(cluster: &Cluster) -> Duration {
     let clock = SystemClock::new();
@@ -18,7 +18,7 @@ pub fn full_service(cluster: &Cluster) -> Duration {
     Duration::from_millis(clock.now().monotonic_ms)
 }
 
-/// How many copies this node has mended after reads since it started.
+/// Returns the number of read repairs that a node has performed since it started.
 fn read_repairs(node: &Node) -> Result<u64, String> {
     let reply =
         node.http().try_send(Request::get("/metrics")).map_err(|error| error.to_string())?;
@@ -29,7 +29,8 @@ fn read_repairs(node: &Node) -> Result<u64, String> {
         .ok_or_else(|| "no count of read repairs".to_owned())
 }
 
-/// What a node answers for an item.
+/// Reads an item through a node and returns the status and ETag. Fails on any status but 200 and
+/// 404.
 fn answer(node: &Node, path: &str, query: &str) -> Result<(u16, Option<String>), String> {
     let request = Request::get(format!("{path}?siblings=true&{query}"));
     let reply = node.http().try_send(request).map_err(|error| format!("{}: {error}", node.name))?;
@@ -40,8 +41,7 @@ fn answer(node: &Node, path: &str, query: &str) -> Result<(u16, Option<String>),
     Ok((status, reply.header("etag").map(str::to_owned)))
 }
 
-/// Waits until all nodes hold the same of all these items. Returns how long that
-/// took.
+/// Waits until all replicas of the given items are identical. Returns the elapsed time.
 #[track_caller]
 pub fn converge<'p>(cluster: &Cluster, paths: impl IntoIterator<Item = &'p str>) -> Duration {
     let paths: BTreeSet<&str> = paths.into_iter().collect();
@@ -51,7 +51,8 @@ pub fn converge<'p>(cluster: &Cluster, paths: impl IntoIterator<Item = &'p str>)
     eventually("the nodes converge", || {
         let before: Vec<u64> = cluster.nodes.iter().map(read_repairs).collect::<Result<_, _>>()?;
         for (turn, path) in paths.iter().enumerate() {
-            // A read of all copies mends what neither hints nor exchange reach.
+            // Reading with `r=all` triggers read repair for anything that hinted handoff and
+            // anti-entropy missed.
             let node = &cluster.nodes[turn % cluster.nodes.len()];
             answer(node, path, "r=all")?;
         }

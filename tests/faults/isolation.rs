@@ -1,36 +1,37 @@
-//! Tests that need a system of their own: mounts and networks that nobody else
-//! sees, and that are gone with the last process.
+//! Runs a test in private mount and network namespaces, which disappear with their last process.
 //!
-//! Promises: [`isolated`] runs the test's body once, in fresh namespaces, or says
-//! why it cannot; nothing outside is changed, whatever happens inside.
+//! [`enter_namespaces`] re-executes the test once in fresh namespaces, or reports why it was
+//! skipped. The host's mounts and network are never changed.
 
 use std::fs;
 use std::process::Command;
 
 use crate::common::skipped;
 
-/// Set where the body runs: a file that it makes, so that a test that was not found is noticed.
+/// Environment variable set in the re-executed test. It names a marker file that the test creates,
+/// so that a wrong test name is detected.
 const INSIDE: &str = "KINFOLD_TEST_INSIDE";
 
-/// Where a test finds itself.
+/// The result of trying to run a test in private namespaces.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Place {
-    /// In namespaces of its own.
+    /// This is the child process inside the namespaces, which runs the test body.
     Inside,
-    /// Outside, and it was run inside.
+    /// This is the parent process, and the child has already run the test.
     Done,
-    /// Outside, and this machine has no inside; it was told so.
+    /// This machine does not support the namespaces; a skip has been reported.
     Impossible,
 }
 
-/// True in namespaces of the test's own. False outside, after the test of this
-/// name (its path in `faults`) was run there, or skipped.
+/// Re-executes the named test (its path within `faults`) in private namespaces. Returns true in the
+/// child, and false in the parent once the test has run or was skipped.
 #[track_caller]
 pub fn isolated(test: &str, needs: &[&[&str]]) -> bool {
     place(test, needs) == Place::Inside
 }
 
-/// The same, for a test that can do something outside too.
+/// Re-executes a test like [`enter_namespaces`], but distinguishes a skip, for tests that can
+/// partly run without namespaces.
 #[track_caller]
 pub fn place(test: &str, needs: &[&[&str]]) -> Place {
     if let Some(mark) = std::env::var_os(INSIDE) {
@@ -63,12 +64,12 @@ pub fn place(test: &str, needs: &[&[&str]]) -> Place {
     Place::Done
 }
 
-/// Makes 127.0.0.1 work, which a fresh network namespace does not have.
+/// Brings up the loopback interface, which is down in a new network namespace.
 pub fn loopback() {
     run("ip", &["link", "set", "lo", "up"]);
 }
 
-/// Runs a command that has to succeed.
+/// Runs a command and asserts that it succeeds.
 #[track_caller]
 pub fn run(program: &str, args: &[&str]) {
     let output = Command::new(program)

@@ -1,34 +1,34 @@
-//! What clients were told, held against what is there in the end.
+//! Checks the clients' operation history against the cluster's final state.
 //!
-//! After Jepsen's `set-full` and `counter` checkers. Promises:
+//! Modeled on Jepsen's `set-full` and `counter` checkers:
 //!
-//! - **sets**: an element whose addition was acknowledged and that the final read
-//!   lacks is *lost*; one that a read begun after the acknowledgement lacked and
-//!   that is there later was *stale* for that long; one that was never
-//!   acknowledged and never seen is *never read*, which nobody forbids; one that
-//!   nobody added is a *phantom*;
-//! - **counters** that only grow end between what was acknowledged and that plus
-//!   what nobody knows about;
-//! - **registers** that keep siblings: an acknowledged value is among the final
-//!   siblings, or was seen by a write that is, in turn, there or was seen by one.
+//! - **Sets**: an acknowledged element missing from the final read is *lost*. If it is only missing
+//!   from an earlier read that started after the acknowledgement, it was *stale*. An element that
+//!   was neither acknowledged nor seen is *never read*, which is allowed. An element that no client
+//!   added is a *phantom*.
+//! - **Counters** (increment only): the final value is at least the number of acknowledged
+//!   increments, and at most that plus the indeterminate ones.
+//! - **Registers** with siblings: every acknowledged value is a final sibling or is transitively
+//!   superseded by one.
 //!
-//! Times are those of the client that asked: a read counts as begun when it was
-//! sent, an addition as made when its answer was there.
+//! Times are measured at the client: a read starts when it is sent, and an addition completes when
+//! its response arrives.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// What a client learned about a write.
+/// The outcome of a write as observed by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Outcome {
     Acknowledged,
-    /// No answer, or one that leaves it open.
+    /// Indeterminate: there was no response, or an error after which the write may still be
+    /// applied.
     Unknown,
-    /// Nothing was sent.
+    /// The request was never sent, so the write was definitely not applied.
     Failed,
 }
 
-/// An addition to a set.
+/// A client's attempt to add an element to a set.
 #[derive(Clone, Debug)]
 pub struct Addition {
     pub path: String,
@@ -37,7 +37,7 @@ pub struct Addition {
     pub ended_ms: u64,
 }
 
-/// A read of a set.
+/// A successful read of a set, with the elements returned.
 #[derive(Clone, Debug)]
 pub struct SetRead {
     pub path: String,
@@ -45,7 +45,7 @@ pub struct SetRead {
     pub found: BTreeSet<String>,
 }
 
-/// A write to a register: what it wrote, and the values that its context covered.
+/// A register write, with the values that its causal context superseded.
 #[derive(Clone, Debug)]
 pub struct Write {
     pub path: String,
@@ -54,21 +54,21 @@ pub struct Write {
     pub outcome: Outcome,
 }
 
-/// One added to a counter.
+/// A client's attempt to increment a counter by one.
 #[derive(Clone, Debug)]
 pub struct Count {
     pub path: String,
     pub outcome: Outcome,
 }
 
-/// Everything that clients did.
+/// The operations that clients performed during a test.
 #[derive(Default, Debug)]
 pub struct History {
     pub additions: Vec<Addition>,
     pub set_reads: Vec<SetRead>,
     pub writes: Vec<Write>,
     pub counts: Vec<Count>,
-    /// Operations by kind: how many went well, and how many did not.
+    /// Numbers of (successful, unsuccessful) operations by kind.
     pub tally: BTreeMap<&'static str, (u64, u64)>,
 }
 
@@ -108,7 +108,7 @@ impl History {
         paths
     }
 
-    /// How many operations there were, and the share of them that went well.
+    /// Returns the total number of operations and the fraction that succeeded.
     pub fn availability(&self) -> (u64, f64) {
         let good: u64 = self.tally.values().map(|(good, _)| good).sum();
         let bad: u64 = self.tally.values().map(|(_, bad)| bad).sum();
@@ -116,7 +116,7 @@ impl History {
     }
 }
 
-/// What is there in the end, by path.
+/// The value of each item after the cluster has converged, keyed by URL path.
 #[derive(Default, Debug)]
 pub struct Final {
     pub sets: BTreeMap<String, BTreeSet<String>>,
@@ -124,19 +124,19 @@ pub struct Final {
     pub counters: BTreeMap<String, i64>,
 }
 
-/// The judgement.
+/// The result of checking a history: violations and summary counts.
 #[derive(Default, Debug)]
 pub struct Verdict {
-    /// What must not be, in words. Empty when all is well.
+    /// Descriptions of the consistency violations. Empty if the check passed.
     pub wrong: Vec<String>,
     pub acknowledged: usize,
     pub unknown: usize,
     pub lost: usize,
     pub stale: usize,
     pub never_read: usize,
-    /// Unknown ones that are there.
+    /// Number of indeterminate writes that turned out to be applied.
     pub recovered: usize,
-    /// For how long each stale element was not seen, sorted.
+    /// How long each stale element stayed invisible after its acknowledgement, in ascending order.
     pub visible_after_ms: Vec<u64>,
 }
 
@@ -158,7 +158,7 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// Judges.
+/// Checks the sets, registers and counters of a history against the final state.
 pub fn judge(history: &History, end: &Final) -> Verdict {
     let mut verdict = Verdict::default();
     judge_sets(history, end, &mut verdict);
@@ -224,7 +224,7 @@ fn judge_registers(history: &History, end: &Final, verdict: &mut Verdict) {
         let there = end.registers.get(path).unwrap_or(&nothing);
         let writes: Vec<&Write> =
             history.writes.iter().filter(|write| write.path == path).collect();
-        // From what is there back to everything that it stands for.
+        // Compute the transitive closure of the values that the final siblings supersede.
         let mut covered: BTreeSet<&str> = there.iter().map(String::as_str).collect();
         loop {
             let before = covered.len();
@@ -337,7 +337,8 @@ mod tests {
         let verdict = judge(&history, &end);
         assert_eq!((verdict.acknowledged, verdict.unknown), (3, 2));
         assert_eq!((verdict.lost, verdict.never_read, verdict.recovered), (1, 1, 1));
-        // `lost` was missed by the last read, `late` by the one before.
+        // The last read missed `lost` and the read before it missed `late`, each 15 ms after the
+        // acknowledgement.
         assert_eq!(verdict.visible_after_ms, [15, 15]);
         assert_eq!(verdict.wrong.len(), 1, "{:?}", verdict.wrong);
         let end = Final {
@@ -366,7 +367,7 @@ mod tests {
         assert!(judged(&all[..2], &["2"]).is_empty());
         assert_eq!(judged(&all, &["2"]).len(), 1, "the third is lost");
         assert_eq!(judged(&all[..2], &[]).len(), 1, "the first is lost");
-        // What was never sent supersedes nothing, and cannot be there.
+        // A write that was never sent supersedes nothing and must not appear.
         let unsent = [first, write("4", &["1"], Failed)];
         assert_eq!(judged(&unsent, &["4"]).len(), 2);
     }

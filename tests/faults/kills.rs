@@ -1,11 +1,10 @@
-//! `kill -9` of any node, amid writes.
+//! Tests killing nodes with SIGKILL while clients are writing.
 
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Plan};
 
-/// How many nodes are killed, one after the other.
 const KILLS: usize = 6;
-/// How many operations go well between two faults.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 60;
 
 #[test]
@@ -16,7 +15,7 @@ fn any_node_is_killed_amid_writes() {
             progress.wait_for(BETWEEN);
             let node = kill % 3;
             cluster.nodes[node].kill9();
-            // Every other time the others have to do without it for a while.
+            // On every second kill, leave the node down for a while.
             if kill % 2 == 0 {
                 progress.wait_for(BETWEEN);
             }

@@ -1,6 +1,6 @@
-//! Requests that nodes find after their clients have gone on: in the sockets of a network that was
-//! cut, and in those of a process that stood still. Carried out then, they would pass for newer
-//! than what was written since.
+//! Tests that requests delayed in socket buffers by a network partition or a process pause are not
+//! executed after their clients have given up. Such a write would get a fresh timestamp and
+//! override newer ones.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -10,12 +10,10 @@ use super::isolation::isolated;
 use super::network::{NEEDS, Network};
 use crate::common::{Cluster, Expect, Node, Plan, Request, eventually, item, until};
 
-/// Tables in which the newest write wins.
 const LATEST: &str = "[tables.latest]\nreconciler = \"lww\"\n";
-/// How many items are written to.
 const ITEMS: usize = 12;
 
-/// Waits until every node tells the same of an item, and says what.
+/// Waits until all nodes return the same value for an item, and returns that value.
 fn converged(cluster: &Cluster, path: &str) -> String {
     eventually("the nodes agree", || {
         let at = |node: usize| cluster.at(node).get(path).text();
@@ -48,7 +46,7 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
     let cluster = network.prepare(Plan::with(LATEST));
     cluster.nodes.iter().for_each(|node| node.start());
     assert!(cluster.settle());
-    // Node 0 keeps no copy of these, and 1 is the first that does.
+    // Choose keys for which node 0 is not a replica and forwards to node 1.
     let is_forwarded = |key: &String| {
         let owners = cluster.preference("latest", key);
         owners[0] == 1 && !owners[..3].contains(&0)
@@ -64,14 +62,14 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
             let cluster = &cluster;
             scope.spawn(move || {
                 let old = format!("{path}?timeout_ms=500");
-                // Whatever comes of it: its client goes on.
+                // Ignore the result, like a client that gives up and moves on.
                 cluster.at(0).put_with(&old, "old", token);
                 let seen = cluster.at(2).get(path).is(200).token();
                 cluster.at(2).put_with(path, "new", &seen).is(204);
             });
         }
     });
-    // By now the forwarded requests are older than their timeouts.
+    // Once the failure is detected, the forwarded requests are older than their timeouts.
     cluster.wait_seen(0, 1, false);
     network.heal();
     until("the kernel has delivered or dropped what it had queued", || {
@@ -84,7 +82,7 @@ fn a_forward_that_a_cut_network_kept_is_not_carried_out() {
     }
 }
 
-/// A connection with a request that nobody has read.
+/// Opens a connection and writes a raw request, without waiting for the response.
 fn leave_request(address: &str, request: &str) -> TcpStream {
     let mut stream = TcpStream::connect(address).expect("the system accepts it");
     stream.write_all(request.as_bytes()).expect("and keeps it");
@@ -99,7 +97,7 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
         cluster.at(1).put(path, "first").is(204);
     }
     let node = &cluster.nodes[0];
-    // Each connection is known to the node before it stops, or is not.
+    // Cover both a connection accepted before the pause and connections opened during it.
     let known = leave_request(&node.address(), "GET /healthz HTTP/1.1\r\nHost: a\r\n\r\n");
     eventually("it is answered", || {
         let mut first = [0; 1];
@@ -113,7 +111,8 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
     }
     let deletion = format!("DELETE {} HTTP/1.1\r\nHost: a\r\n\r\n", paths[0]);
     (&known).write_all(deletion.as_bytes()).expect("it is kept");
-    // A pause that peers take for a failure is long enough for the node to notice it too.
+    // A pause long enough for peers to mark the node down is also long enough for the node to
+    // detect.
     cluster.wait_seen(1, 0, false);
     for path in &paths {
         let seen = cluster.at(1).get(path).is(200).token();
@@ -130,6 +129,6 @@ fn what_lay_in_the_sockets_of_a_process_that_stood_still_is_refused() {
     for path in &paths {
         assert_eq!(converged(&cluster, path), "new", "{path}");
     }
-    // What comes now is taken.
+    // Requests sent after the pause are accepted.
     cluster.at(0).send(Request::put(&paths[0], "newest")).is(204);
 }

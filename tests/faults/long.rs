@@ -1,9 +1,9 @@
-//! Random faults for as long as one likes, see the top of `main.rs`.
+//! Soak test that injects random faults for a configurable time. The parent module explains how to
+//! run it.
 //!
-//! The run goes by rounds. In each, clients work on items of their own while
-//! faults come and go, one or two at a time; then all is healed, the cluster
-//! converges, and this round and all rounds before it are judged: nothing that
-//! was there once may go, either.
+//! In each round, clients work on fresh items while one or two faults are active at a time. Then
+//! the cluster is healed and converges, and the histories of this and all earlier rounds are
+//! checked, so that later loss of old data is detected too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::thread;
@@ -21,16 +21,14 @@ use crate::common::{Cluster, Plan};
 
 const NAME: &str = "long::faults_at_random";
 const NODES: usize = 4;
-/// How many times faults come in a round.
 const STEPS: usize = 8;
-/// How many operations go well between two of them.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 30;
-/// The longest that a fault lasts, in milliseconds: longer than all timeouts.
+/// Maximum duration of a fault, chosen to exceed all timeouts.
 const LONGEST_MS: u64 = 7_000;
-/// The furthest that a clock steps, in seconds.
 const FURTHEST_S: u64 = 2 * 3_600;
 
-/// What can go wrong.
+/// A kind of fault that the soak test can inject.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Fault {
     Kill,
@@ -46,16 +44,16 @@ enum Fault {
     Halves,
 }
 
-/// Everything that can be done to a cluster.
+/// Injects random faults into a cluster and records recovery times.
 struct Faults {
     network: Option<Network>,
     shims: Vec<Shim>,
     dice: Dice,
-    /// Whether a disk was lost since the cluster last converged: a second one may
-    /// hold the last copies.
+    /// Whether a disk was wiped since the cluster last converged. A second wipe could destroy the
+    /// last replica of a write.
     wiped: bool,
     counts: BTreeMap<Fault, u64>,
-    /// From the first fault of a step to full service after it, by its kinds.
+    /// For each step, the fault names and the time that the cluster took to recover.
     recoveries: Vec<(String, Duration)>,
 }
 
@@ -82,7 +80,8 @@ impl Faults {
         faults
     }
 
-    /// One or two faults at once, on nodes of their own, and their end.
+    /// Injects one or two simultaneous faults on different nodes, heals them and waits for
+    /// recovery.
     fn step(&mut self, cluster: &Cluster) {
         let clock = SystemClock::new();
         let first = self.below(NODES as u64) as usize;
@@ -90,7 +89,7 @@ impl Faults {
         for turn in 0..1 + self.below(2) as usize {
             let possible = self.possible();
             let fault = possible[self.below(possible.len() as u64) as usize];
-            // Two kinds that speak of all nodes do not go together with others.
+            // `KillAll` affects every node, so it is never combined with another fault.
             if faults.iter().any(|(other, _)| *other == Fault::KillAll)
                 || (fault == Fault::KillAll && !faults.is_empty())
             {
@@ -151,7 +150,7 @@ impl Faults {
                 self.shims[node].fail_sync(false);
                 nodes[node].start();
             }
-            // It stays where it stepped to.
+            // A clock step is not reverted.
             Fault::ClockStep => {}
             Fault::Alone | Fault::OneWay | Fault::Pair | Fault::Halves => {
                 if let Some(network) = self.network.as_mut() {
@@ -162,13 +161,12 @@ impl Faults {
     }
 }
 
-/// A number from the environment.
+/// Parses an environment variable as a number. Returns `None` if it is unset.
 fn told(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
     Some(text.parse().unwrap_or_else(|_| panic!("{name} is no number: {text:?}")))
 }
 
-/// The median and the greatest.
 fn spread(of: &[Duration]) -> String {
     let mut sorted = of.to_vec();
     sorted.sort_unstable();
@@ -184,7 +182,7 @@ fn faults_at_random() {
     let network = match place(NAME, NEEDS) {
         Place::Done => return,
         Place::Inside => Some(Network::new(NODES)),
-        // The other faults are faults all the same.
+        // Without network namespaces, run only the other faults.
         Place::Impossible => None,
     };
     let minutes = told("KINFOLD_FAULTS_MINUTES").unwrap_or(1);

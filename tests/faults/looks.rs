@@ -1,7 +1,8 @@
-//! Programs that look into a node's files while it runs, as operators do with `sqlite3`.
+//! Tests that opening a running node's databases from another process, as operators do with
+//! `sqlite3`, loses no writes.
 //!
-//! SQLite lets the last program that has a database open delete its write-ahead log. So a node
-//! must be seen to have its files open at every moment, or what it acknowledges is in no file.
+//! SQLite deletes the WAL when the last connection closes. A node must therefore hold its file
+//! locks at all times; otherwise it would acknowledge writes into a deleted WAL.
 
 use std::collections::BTreeMap;
 use std::env;
@@ -12,19 +13,19 @@ use rusqlite::{Connection, OpenFlags};
 
 use crate::common::{Cluster, Expect, Plan, item};
 
-/// Names the folder to look into, where this program is the other one.
+/// Environment variable that makes this binary act as the external reader of the named directory.
 const LOOKS_INTO: &str = "KINFOLD_TEST_LOOKS_INTO";
-/// Values of [`LARGE`] bytes: enough for the log to be moved into the databases.
+/// Number of large values to write: enough to trigger a WAL checkpoint.
 const VALUES: usize = 48;
 const LARGE: usize = 1_000_000;
 
-/// Looks into all databases of a folder, once or until it is killed.
+/// Queries every database in a directory, once or (with `repeat`) until killed.
 fn look(folder: &Path, again: bool) {
     loop {
         let entries = std::fs::read_dir(folder).expect("a folder").flatten();
         let paths = entries.map(|entry| entry.path());
         for path in paths.filter(|path| path.extension().is_some_and(|ending| ending == "db")) {
-            // As `sqlite3` opens it: the log may be emptied and deleted at its end.
+            // Open read-write like `sqlite3`, so that closing may checkpoint and delete the WAL.
             let flags = OpenFlags::SQLITE_OPEN_READ_WRITE;
             let counted = Connection::open_with_flags(&path, flags).and_then(|connection| {
                 connection.query_row("SELECT count(*) FROM items", [], |row| row.get::<_, i64>(0))
@@ -37,8 +38,8 @@ fn look(folder: &Path, again: bool) {
     }
 }
 
-/// Has another process look, in a test of this name. One that looks again and again ends when it is
-/// killed, or when the folder goes.
+/// Re-executes the named test as an external reader process. With `repeat`, it runs until it is
+/// killed or the directory is removed.
 fn look_from_outside(test: &str, folder: &Path, again: bool) -> Child {
     Command::new(env::current_exe().expect("this binary"))
         .args([test, "--exact"])
@@ -49,7 +50,7 @@ fn look_from_outside(test: &str, folder: &Path, again: bool) -> Child {
         .expect("it was started before")
 }
 
-/// Whether this process is the one that looks; then it has.
+/// If this process is the external reader, runs its queries and returns true.
 fn is_outside() -> bool {
     let Some(folder) = env::var_os(LOOKS_INTO) else {
         return false;
@@ -59,7 +60,7 @@ fn is_outside() -> bool {
     true
 }
 
-/// What a node alone acknowledged.
+/// The values that a single node has acknowledged, keyed by URL path.
 #[derive(Default)]
 struct Acknowledged(BTreeMap<String, String>);
 
@@ -120,7 +121,7 @@ fn looks_while_a_node_starts_works_and_ends_cost_no_write() {
     let first = identity();
     let test = "looks::looks_while_a_node_starts_works_and_ends_cost_no_write";
     let mut looker = look_from_outside(test, &node.data_dir(), true);
-    // The log is moved into the databases amid these.
+    // These writes trigger a WAL checkpoint.
     acknowledged.put(&cluster, VALUES, LARGE);
     for is_killed in [true, false, true] {
         acknowledged.put(&cluster, 20, 100);

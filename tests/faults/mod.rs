@@ -1,19 +1,17 @@
-//! Real nodes under real faults: processes killed, paused and cut off, disks that
-//! are full, that lie or are gone, and clocks that are wrong.
+//! Fault injection on real nodes: killed, paused and partitioned processes; disks that are full,
+//! lose writes or are wiped; and clock skew.
 //!
-//! Promises: each test starts real `kinfold serve` processes, lets clients work
-//! against all of them while faults come and go, heals everything, waits until
-//! the nodes have converged, and judges by what the clients were told: what was
-//! acknowledged is there or was superseded, nothing else is there, and counters
-//! count ([`judge`]). A machine that does not allow a fault (mounts, network
-//! namespaces, a C compiler) is told so in a line that begins with `SKIPPED`,
-//! whether or not the test's output is shown.
+//! Each test starts real `kinfold serve` processes, runs a client workload against all of them
+//! while injecting faults, heals the cluster and waits for convergence. It then checks the client
+//! history ([`checker`]): every acknowledged write is present or superseded, no other value
+//! appears, and counters have the right totals. If the machine cannot inject a fault (no mounts,
+//! network namespaces or C compiler), the test prints a `SKIPPED` line, even when output is
+//! captured.
 //!
-//! The short version is part of the full tier. The long one plays random faults
-//! for as long as it is told, from a seed that it prints:
-//! `KINFOLD_FAULTS_MINUTES=30 cargo test --test program -- --ignored --nocapture faults::long`,
-//! and `KINFOLD_FAULTS_SEED` plays a seed's faults again (the interleaving with
-//! clients is never quite the same).
+//! The short tests run in the full tier. The long test injects random faults for a given time and
+//! prints its seed: `KINFOLD_FAULTS_MINUTES=30 cargo test --test program -- --ignored --nocapture
+//! faults::long`. `KINFOLD_FAULTS_SEED` replays a seed's faults, though not their exact
+//! interleaving with client requests.
 
 mod clocks;
 mod crowds;

@@ -1,4 +1,4 @@
-//! Two halves of a split cluster make the same table.
+//! Tests creating the same table on both sides of a network partition.
 
 use std::thread;
 
@@ -11,7 +11,7 @@ use crate::common::{Expect, Plan, Reply, Request, item, until};
 
 const TABLE: &str = "/v1/tables/names";
 
-/// Asks these two nodes at the same moment for tables of one name that differ.
+/// Sends two nodes concurrent requests to create the same table with different definitions.
 fn race(cluster: &crate::common::Cluster, nodes: [usize; 2]) -> [Reply; 2] {
     thread::scope(|scope| {
         let asked = nodes.map(|node| {
@@ -54,7 +54,7 @@ fn one_half_of_a_split_cluster_makes_a_table() {
     replies[loser].clone().refused(503, "quorum_unmet");
     let [won, lost] = [winner, loser].map(|place| cluster.at(nodes[place]));
     lost.get(TABLE).refused(404, "no_such_table");
-    // Not every item has a majority of its nodes on this side.
+    // Find an item that has a majority of its replicas on the winning side.
     let path = (0..100).map(|number| item("names", format!("k{number}")));
     let mut paths = path.filter(|path| {
         let path = format!("{path}?timeout_ms=500");
@@ -74,7 +74,7 @@ fn one_half_of_a_split_cluster_makes_a_table() {
         assert_eq!(cluster.at(node).get(&path).is(200).text(), "here");
     }
 
-    // The name is free again when the table is gone, and nothing is left of it.
+    // After the table is dropped, its name can be reused and none of its items remain.
     won.delete(&format!("{TABLE}?confirm=names")).is(204);
     lost.put(TABLE, strict).is(201);
     lost.get(&path).refused(404, "not_found");

@@ -1,5 +1,5 @@
-//! A real network to cut: each node in a network namespace of its own, this
-//! process on the router between them.
+//! A real network that tests can partition. Each node has its own network namespace, and the test
+//! process runs on the router between them.
 //!
 //! ```text
 //! this process ── router ─┬─ 10.77.1.1/30 ── 10.77.1.2  node a
@@ -7,11 +7,10 @@
 //!                         └─ …
 //! ```
 //!
-//! Promises: what the router is told to drop it drops silently, one way, from the
-//! next packet on; clients, who sit on the router, reach every node always.
-//! Policy routes that lead into a black hole do this, so no firewall is needed.
-//! Everything is gone with this process. Needs namespaces of this process's own,
-//! see [`super::isolation`].
+//! Cutting a link silently drops packets in one direction, with immediate effect. Clients run on
+//! the router, so they can always reach every node. Cuts are blackhole policy routes, so no
+//! firewall is needed. The network disappears with the process, which must run in private
+//! namespaces; see [`super::isolation`].
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -20,7 +19,7 @@ use std::process::{Child, Command, Stdio};
 use super::isolation::{loopback, run};
 use crate::common::{Cluster, Launch, Plan};
 
-/// What has to work for this, tried in namespaces of its own.
+/// Commands that must succeed in a scratch namespace for the network tests to run.
 pub const NEEDS: &[&[&str]] = &[
     &["ip", "link", "add", "x", "type", "veth", "peer", "name", "y"],
     &["ip", "rule", "add", "from", "10.0.0.1", "to", "10.0.0.2", "blackhole"],
@@ -28,12 +27,12 @@ pub const NEEDS: &[&[&str]] = &[
     &["nsenter", "--version"],
 ];
 
-/// Where nodes listen, each in its own namespace.
+/// The port on which every node listens, each in its own namespace.
 const PORT: u16 = 8101;
 
-/// The network of a cluster.
+/// The virtual network of a test cluster.
 pub struct Network {
-    /// Processes that keep the namespaces there; they end with this one.
+    /// One process per node that keeps its namespace alive until the test process exits.
     holders: Vec<Child>,
     cut: BTreeSet<(usize, usize)>,
 }
@@ -43,7 +42,7 @@ fn address(node: usize) -> String {
 }
 
 impl Network {
-    /// Lays cables to this many nodes.
+    /// Creates a network namespace and a veth link for each node.
     pub fn new(nodes: usize) -> Self {
         loopback();
         fs::write("/proc/sys/net/ipv4/ip_forward", "1").expect("a namespace of our own");
@@ -52,7 +51,7 @@ impl Network {
     }
 
     fn lay(node: usize) -> Child {
-        // It reads what never comes, until this process is gone.
+        // `cat` blocks on stdin, and so keeps the namespace alive until this process exits.
         let holder = Command::new("unshare")
             .args(["--net", "sh", "-c", "echo here; exec cat"])
             .stdin(Stdio::piped())
@@ -79,13 +78,13 @@ impl Network {
         holder
     }
 
-    /// A command that runs another one in a node's namespace.
+    /// Returns a command prefix that runs a process in a node's network namespace.
     pub fn under(&self, node: usize) -> Vec<String> {
         let pid = self.holders[node].id().to_string();
         ["nsenter", "--net", "--target", &pid].map(str::to_owned).into()
     }
 
-    /// Nodes on this network that do not run yet.
+    /// Prepares a cluster on this network without starting it.
     pub fn prepare(&self, plan: Plan) -> Cluster {
         let places = (0..self.holders.len()).map(|node| (address(node), PORT)).collect();
         let cluster = Cluster::prepare_at(places, plan);
@@ -95,20 +94,20 @@ impl Network {
         cluster
     }
 
-    /// Drops what one node sends to another.
+    /// Drops all packets from one node to another.
     pub fn cut_one_way(&mut self, from: usize, to: usize) {
         if self.cut.insert((from, to)) {
             Network::rule("add", from, to);
         }
     }
 
-    /// Cuts two nodes off from each other.
+    /// Drops packets between two nodes in both directions.
     pub fn cut(&mut self, one: usize, other: usize) {
         self.cut_one_way(one, other);
         self.cut_one_way(other, one);
     }
 
-    /// Cuts these nodes off from all others.
+    /// Partitions the given nodes from all others.
     pub fn split(&mut self, side: &[usize]) {
         for &one in side {
             for other in (0..self.holders.len()).filter(|other| !side.contains(other)) {
@@ -117,7 +116,7 @@ impl Network {
         }
     }
 
-    /// Mends everything.
+    /// Restores all cut links.
     pub fn heal(&mut self) {
         for (from, to) in std::mem::take(&mut self.cut) {
             Network::rule("del", from, to);
@@ -132,7 +131,7 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for holder in &mut self.holders {
-            // It may have ended with its input already.
+            // Ignore errors: the process may have exited when its stdin closed.
             let _ended = holder.kill();
             let _ended = holder.wait();
         }

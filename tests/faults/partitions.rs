@@ -1,5 +1,5 @@
-//! Networks that are cut: a node alone, one way only, and where two nodes do not
-//! see each other that both see a third.
+//! Tests network partitions: an isolated node, an even split, a one-way cut, and a partial
+//! partition in which two nodes can only reach each other's peers.
 
 use kinfold::clock::{Clock, SystemClock};
 
@@ -12,7 +12,7 @@ use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::http::with;
 use crate::common::{Expect, Plan, Request, eventually, item};
 
-/// How many operations go well between two faults.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 60;
 
 #[test]
@@ -42,16 +42,16 @@ fn networks_are_cut() {
         network.split(&[0]);
         during("a node alone", &mut network, &[(0, 1), (1, 0), (2, 0)]);
 
-        // Two and two: with four nodes each side has half of each quorum.
+        // Split the four nodes evenly, so that neither side has a majority.
         network.split(&[0, 1]);
         during("two and two", &mut network, &[(0, 2), (3, 1)]);
 
-        // What 1 sends to 2 is lost, what 2 sends to 1 arrives.
+        // Asymmetric partition: packets from node 1 to node 2 are dropped, but not the reverse.
         network.cut_one_way(1, 2);
-        // Node 2 hears nothing from node 1, so it marks that node down.
+        // Node 2 receives no heartbeats from node 1, so it marks node 1 down.
         during("one way", &mut network, &[(2, 1)]);
 
-        // 0 and 1 do not see each other; both see 2 and 3.
+        // Partial partition: nodes 0 and 1 cannot reach each other, but both reach 2 and 3.
         network.cut(0, 1);
         cluster.wait_seen(0, 1, false);
         cluster.wait_seen(1, 0, false);
@@ -82,11 +82,10 @@ fn networks_are_cut() {
     heal_and_judge("partitions", &cluster, &history);
 }
 
-/// How much else each node takes while it is alone.
+/// Number of unrelated operations that each node applies while it is isolated.
 const OTHERS: usize = 20;
 
-/// A client that gets no answer goes from node to node with one operation, and none of them
-/// hears another.
+/// A client retries the same operation on each of three mutually partitioned nodes.
 #[test]
 fn what_several_nodes_apart_carried_out_counts_once() {
     if !isolated("partitions::what_several_nodes_apart_carried_out_counts_once", NEEDS) {
@@ -137,7 +136,8 @@ fn what_several_nodes_apart_carried_out_counts_once() {
     }
 }
 
-/// The first attempt stays at a node that is cut off, while the cart is ordered elsewhere.
+/// An operation's first attempt is stored on an isolated node, while its retry succeeds on the
+/// majority side and the cart is then deleted.
 #[test]
 fn a_cart_that_was_ordered_does_not_come_back() {
     let name = "partitions::a_cart_that_was_ordered_does_not_come_back";

@@ -1,4 +1,4 @@
-//! Processes that stop in their tracks and wake with old ideas.
+//! Tests nodes that are paused with SIGSTOP and resume with stale state.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -9,12 +9,12 @@ use serde_json::Value;
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Plan};
 
-/// A pause that no one should take for a death.
+/// A pause that must not trigger the failure detector.
 const SHORT: Duration = Duration::from_secs(2);
-/// How many operations go well between two faults.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 60;
 
-/// Counts how often some node sees another one go down, while `during` runs.
+/// Counts how often the observer nodes mark any member as down while `action` runs.
 fn deaths_seen(cluster: &Cluster, watchers: &[usize], during: impl FnOnce()) -> u64 {
     let (stop, deaths) = (AtomicBool::new(false), AtomicU64::new(0));
     thread::scope(|scope| {
@@ -68,7 +68,7 @@ fn a_node_wakes_with_old_ideas() {
         for paused in 0..2 {
             progress.wait_for(BETWEEN);
             cluster.nodes[paused].pause();
-            // The others detect the failure, and continue without the node.
+            // The other nodes detect the failure and continue without the paused node.
             for other in (0..3).filter(|other| *other != paused) {
                 cluster.wait_seen(other, paused, false);
             }
@@ -81,10 +81,9 @@ fn a_node_wakes_with_old_ideas() {
     heal_and_judge("pauses until a node is marked down", &cluster, &history);
 }
 
-/// How long a slow node stands still, and how long it then runs, over and over.
+/// A slow node is simulated by repeatedly pausing it for this long, then letting it run briefly.
 const STANDS: Duration = Duration::from_millis(80);
 const RUNS: Duration = Duration::from_millis(20);
-/// How often.
 const TURNS: usize = 30;
 
 #[test]

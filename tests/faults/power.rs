@@ -1,7 +1,7 @@
-//! A power cut after a disk that refused writes for a while.
+//! Tests a power failure after the disk has temporarily failed writes.
 //!
-//! The disk is a file behind a loop device, and a copy of that file is what a power cut
-//! leaves: whatever only the system's memory holds is not in it.
+//! The disk is an image file behind a loop device. Copying the image simulates the power failure,
+//! because the copy excludes data that is only in the page cache.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -12,17 +12,17 @@ use std::process::Command;
 use super::isolation::{isolated, loopback, run};
 use crate::common::{Cluster, Expect, Plan, Request, eventually, item, until};
 
-/// The exit code of a node whose disk did not take a sync.
+/// Exit code of a node after an fsync failure.
 const EXIT_FAILED_SYNC: i32 = 74;
-/// What the disk can take in all; its file system believes that there is more.
+/// Size of the tmpfs behind the disk image. The file system in the sparse image is larger.
 const DISK_ROOM: &str = "size=96m";
-/// How many blocks of the file system have their room from the start: its journal and its
-/// metadata, which must not fail for the data to.
+/// Number of image blocks to preallocate for the journal and metadata, so that only data writes
+/// fail.
 const FIRM_BLOCKS: &str = "count=4300";
-/// Values that are written out to the disk soon, because they are many pages long.
+/// Values span many pages, so that they are written back to the disk promptly.
 const VALUE_BYTES: usize = 100_000;
 
-/// Runs a command and returns what it printed.
+/// Runs a command that must succeed and returns its trimmed stdout.
 #[track_caller]
 fn said(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output();
@@ -32,10 +32,10 @@ fn said(program: &str, args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-/// Mounts the file system in this file. The device goes with the mount.
+/// Mounts a disk image through a loop device, which is released on unmount.
 fn mount_image(image: &str, at: &str) {
     let device = said("losetup", &["--show", "--find", image]);
-    // A request fails whole or not at all.
+    // Limit each I/O request to one block, so that none can fail partially.
     let name = device.trim_start_matches("/dev/");
     let limit = format!("/sys/block/{name}/queue/max_sectors_kb");
     fs::write(limit, "4").expect("a setting of the device");
@@ -43,7 +43,7 @@ fn mount_image(image: &str, at: &str) {
     run("losetup", &["--detach", &device]);
 }
 
-/// Bytes that no file system stores in less room than they have.
+/// Returns incompressible pseudo-random bytes.
 fn noise(seed: u64) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2) + 1;
     let mut next = || {
@@ -90,7 +90,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
         node.http().put(&path, noise(number)).is(204);
     }
     run("sync", &["-f", &at]);
-    // The disk takes nothing new.
+    // Fill the backing tmpfs, so that writes to unallocated blocks fail.
     let filler = disk.join("filler");
     let mut filling = File::create(&filler).expect("a file");
     while filling.write_all(&[0; 4096]).is_ok() {}
@@ -108,7 +108,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
     node.start();
     until("the node serves or has ended", || node.has_ended() || node.not_ready().is_none());
     if !node.is_started() {
-        // Linux 7.3 refuses to read what it failed to write, until the disk is mounted anew.
+        // Linux 7.3 fails reads of blocks whose write failed, until the file system is remounted.
         let said = node.said();
         assert!(said.contains("Input/output error"), "{said}");
         run("umount", &[&at]);
@@ -121,7 +121,7 @@ fn what_is_acknowledged_after_a_failed_sync_survives_a_power_cut() {
         node.http().put(&path, value.clone()).is(204);
         acknowledged.insert(path, value);
     }
-    // The power is cut: the next start sees what the disk has now, and nothing else.
+    // Simulate the power failure: restart from a copy of the image as it is now.
     let left = text(&cluster.dir().join("left"));
     run("cp", &["--sparse=always", &image, &left]);
     node.kill9();

@@ -1,7 +1,7 @@
-//! A layer of lies under a node: `shim.c`, compiled once and loaded into it.
+//! Injects clock and disk faults into a node through an `LD_PRELOAD` library built from `shim.c`.
 //!
-//! Promises: a [`Shim`] belongs to one node and acts at once, on a node that
-//! runs too; a fresh one tells no lies.
+//! Each [`FaultShim`] controls one node. Changes take effect immediately, even while the node is
+//! running. A new shim injects no faults.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
@@ -13,17 +13,19 @@ use crate::common::{Launch, Node, skipped};
 
 const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/faults/shim.c");
 
-/// Where each lie stands in the file, in bytes.
+/// Byte offset of the clock skew (in microseconds) in the shim's control file. The two fault flags
+/// follow it.
 const CLOCK_OFFSET_US: u64 = 0;
 const FAIL_SYNC: u64 = 8;
 const NO_SPACE: u64 = 16;
 
-/// The compiled library, or why there is none.
+/// Compiles the shim once and returns the library's path, or the compiler error.
 fn library() -> Result<&'static Path, &'static str> {
     static LIBRARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let compiled = LIBRARY.get_or_init(|| {
         let folder = Path::new(env!("CARGO_TARGET_TMPDIR"));
-        // Test binaries may run at once, and a half-written library is none.
+        // Compile to a temporary name and rename, so that concurrent test binaries never load a
+        // partial file.
         let fresh = folder.join(format!("shim-{}.so", std::process::id()));
         let output = Command::new("cc")
             .args(["-shared", "-fPIC", "-O1", "-Wall", "-o"])
@@ -41,7 +43,7 @@ fn library() -> Result<&'static Path, &'static str> {
     compiled.as_deref().map_err(String::as_str)
 }
 
-/// Whether nodes can be lied to here; says so if not.
+/// Returns true if the shim can be built on this machine, and reports a skip otherwise.
 pub fn available() -> bool {
     match library() {
         Ok(_) => true,
@@ -52,19 +54,19 @@ pub fn available() -> bool {
     }
 }
 
-/// The lies that one node is told.
+/// Controls the clock and disk faults injected into one node.
 pub struct Shim {
     file: File,
     path: PathBuf,
 }
 
 impl Shim {
-    /// Lies for this node, which has to be started after this.
+    /// Attaches a shim to a node. It is loaded at the node's next start.
     pub fn under(node: &Node, folder: &Path) -> Self {
         Shim::with(node, folder, Vec::new())
     }
 
-    /// The same for a node that is run by a command of its own.
+    /// Attaches a shim to a node that is started through a wrapper command.
     pub fn with(node: &Node, folder: &Path, under: Vec<String>) -> Self {
         let path = folder.join(format!("{}.lies", node.name));
         let file = File::options()
@@ -98,17 +100,17 @@ impl Shim {
         self.file.write_all_at(&bytes, place).expect("a lie");
     }
 
-    /// The wall clock is off by so many seconds.
+    /// Offsets the node's wall clock by the given number of seconds.
     pub fn clock_off_by(&self, seconds: i64) {
         self.tell(CLOCK_OFFSET_US, seconds * 1_000_000);
     }
 
-    /// The disk takes no sync any more, or does again.
+    /// Sets whether the node's fsync calls fail.
     pub fn fail_sync(&self, fails: bool) {
         self.tell(FAIL_SYNC, i64::from(fails));
     }
 
-    /// The disk has no room any more, or has again.
+    /// Sets whether the node's disk writes fail with `ENOSPC`.
     pub fn no_space(&self, full: bool) {
         self.tell(NO_SPACE, i64::from(full));
     }

@@ -1,16 +1,15 @@
-//! Strict tables while nodes are killed, hang, are cut off, come and go, have full disks and wrong clocks:
-//! one order explains every answer.
+//! Checks that strict tables stay linearizable under crashes, pauses, partitions, membership
+//! changes, full disks and clock skew.
 //!
-//! Clients work on a few items at all nodes, each with the version that it saw last, and write down
-//! what they asked and what they were told. Faults come one after the other meanwhile
-//! (`strict_faults.rs`), each until the clients have got on, or for some seconds. Afterwards the history
-//! of each item is checked (`src/strict/history.rs`). A request is sent once, so what has no answer stays
-//! unknown. After a chapter of faults the clients take other items: what may have happened to an item
-//! makes its history dearer to check, and an hour of it would take hours. At a chapter's end its items are
-//! read once more.
+//! Clients read and conditionally write a few items through all nodes, and record each request and
+//! response. Faults are injected one after another, each until the clients have made progress or
+//! for a few seconds. Requests are never retried, so a request without a response stays
+//! indeterminate. After each round of faults, the items are read once more and their histories are
+//! checked. Every round uses new items, because indeterminate operations make long histories very
+//! expensive to check.
 //!
-//! `KINFOLD_FAULTS_MINUTES=60 cargo test --test program -- faults::strict --nocapture` goes on for an
-//! hour, and `KINFOLD_FAULTS_SEED` selects other faults than those of seed 1.
+//! `KINFOLD_FAULTS_MINUTES=60 cargo test --test program -- faults::strict --nocapture` runs for an
+//! hour. `KINFOLD_FAULTS_SEED` overrides the default seed of 1.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -32,31 +31,33 @@ use crate::common::{
     Expect, Http, Launch, Node, Plan, Reply, Request, eventually, item, skipped, until,
 };
 
-/// How many clients work at once, and on how many items: several on each.
+/// Number of concurrent clients. It exceeds the number of items, so that clients contend.
 const CLIENTS: usize = 6;
 const ITEMS: u64 = 3;
-/// How long a client waits for an answer, and what it tells the nodes.
+/// Client-side timeout, which is longer than the server-side `timeout_ms`.
 const PATIENCE: Duration = Duration::from_secs(4);
 const TIMEOUT: &str = "timeout_ms=2500";
-/// How many writes and reads go well during a fault that a majority survives, and after it.
+/// Number of requests that must complete during each fault that leaves a majority, and again after
+/// it.
 const BETWEEN: usize = 40;
 
-/// What the clients share.
+/// State shared by all client threads in a round.
 pub struct Shared {
     clock: SystemClock,
     known: AtomicUsize,
-    /// The number of this chapter of faults, which the names of its items have.
+    /// The round number, which is part of each item's key.
     chapter: u64,
     is_over: AtomicBool,
 }
 
 impl Shared {
-    /// The time in microseconds, so that few operations seem to touch.
+    /// Returns the time in microseconds, precise enough that sequential operations rarely appear
+    /// concurrent.
     fn now(&self) -> u64 {
         self.clock.now().wall_us
     }
 
-    /// Waits until so many more requests were answered.
+    /// Waits until clients have completed [`OPS_BETWEEN_FAULTS`] more requests.
     #[track_caller]
     pub fn get_on(&self) {
         let enough = self.known.load(Ordering::Relaxed) + BETWEEN;
@@ -64,13 +65,14 @@ impl Shared {
     }
 }
 
-/// One client: it goes to the next node when one does not answer.
+/// A client that records its history, and fails over to the next node when a request has no
+/// definite result.
 struct Client<'s> {
     shared: &'s Shared,
     number: usize,
     at: usize,
     dice: Dice,
-    /// The version of each item that it saw last, with its tag.
+    /// The latest version and ETag that this client observed for each item.
     seen: BTreeMap<String, (Version, String)>,
     histories: Histories,
 }
@@ -80,8 +82,8 @@ fn version(reply: &Reply) -> Option<Version> {
     Some(Version(version.parse().expect("a whole number")))
 }
 
-/// What a client was told; none if it does not know the outcome. The other flag says that nothing
-/// was done.
+/// Converts a response to an operation result, or `None` for an error. The flag is true if the
+/// error guarantees that the request was not applied.
 fn told(asked: &Asked, reply: &Reply) -> (Option<Told>, bool) {
     let made = || version(reply).expect("an answer names the version");
     let told = match (asked, reply.status.as_u16()) {
@@ -95,9 +97,9 @@ fn told(asked: &Asked, reply: &Reply) -> (Option<Told>, bool) {
         (_, 412) => Told::Verdict(Verdict::Unmet { version: version(reply) }),
         (_, 503) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, 504) => return (None, false),
-        // By a clock that has jumped, the request is from long ago.
+        // After a clock jump, the node may consider the request too old to deduplicate.
         (_, 409) if reply.text().contains("outcome_forgotten") => return (None, false),
-        // The leader's disk is full, and nobody has taken over yet.
+        // The leader's disk is full and no new leader has been elected yet.
         (_, 507) => return (None, reply.text().contains(r#""stored":"no""#)),
         (_, other) => panic!("{other}: {}", reply.text()),
     };
@@ -140,7 +142,7 @@ impl Client<'_> {
         self.histories
     }
 
-    /// What it asks next of this item.
+    /// Picks a random operation on an item and builds its HTTP request.
     fn next(&mut self, key: &str, turn: usize) -> (Asked, Request) {
         let path = format!("{}?{TIMEOUT}", item("stock", key));
         let roll = self.dice.next_u64() % 20;
@@ -176,7 +178,7 @@ impl Client<'_> {
     }
 }
 
-/// What the clients were told of each item.
+/// The operation history of each item, keyed by item key.
 type Histories = BTreeMap<String, Vec<Operation>>;
 
 fn number_in(variable: &str) -> Option<u64> {
@@ -189,7 +191,8 @@ fn seed() -> u64 {
     seed
 }
 
-/// Has clients work on new items during these faults, and reads each item once more afterwards.
+/// Runs clients on new items while injecting the scheduled faults, then reads each item once more.
+/// Returns the histories.
 fn play(faults: &mut Faults<'_>, chapter: u64, what: &[Fault]) -> Histories {
     let cluster = faults.cluster;
     let shared = Shared {
@@ -241,7 +244,7 @@ fn play(faults: &mut Faults<'_>, chapter: u64, what: &[Fault]) -> Histories {
     histories
 }
 
-/// Names an item for which no order explains all answers, if there is one.
+/// Returns an error naming the first item whose history is not linearizable.
 fn judge(histories: &Histories) -> Result<(), String> {
     histories.iter().try_for_each(|(key, operations)| {
         let unknown = operations.iter().filter(|one| one.answer.is_none()).count();
@@ -276,11 +279,12 @@ fn one_order_explains_all_answers() {
     }
 }
 
-/// Leaders that answer a write before a majority has it lose it when they are cut off.
+/// With the planted bug, a leader acknowledges writes before they are committed, and loses them
+/// when it is partitioned.
 #[test]
 fn a_broken_build_is_found() {
     const TEST: &str = "strict::a_broken_build_is_found";
-    /// About every third cut meets a leader that a client is just writing at.
+    /// Roughly one partition in three isolates a leader that has a write in flight.
     const MOST_CUTS: u64 = 100;
     if !sabotage::ARE_BUILT_IN {
         return skipped("planted bugs need debug assertions");
@@ -303,7 +307,7 @@ fn a_broken_build_is_found() {
     println!("{}", found.expect("the check finds a lost write"));
 }
 
-/// Ends the clients when the faults are over, also after a panic.
+/// Stops the client threads when dropped, including on panic.
 struct Over<'s>(&'s AtomicBool);
 
 impl Drop for Over<'_> {

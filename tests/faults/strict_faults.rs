@@ -1,5 +1,5 @@
-//! What goes wrong in `strict.rs`: one thing after the other, and with every node that comes or goes a
-//! second one.
+//! Fault injection for the strict-table linearizability test. Faults run one at a time, except that
+//! each membership change is combined with a second fault.
 
 use std::thread;
 use std::time::Duration;
@@ -13,9 +13,9 @@ use super::strict::Shared;
 use crate::common::{Cluster, Expect, Request, eventually, until};
 
 pub const NODES: usize = 4;
-/// How long a second fault lasts at most, in milliseconds: long enough for an election.
+/// Maximum duration of a fault that overlaps a membership change. Long enough for a leader
+/// election.
 const SHORT_MS: u64 = 2_500;
-/// The furthest that a clock jumps, in seconds.
 const FURTHEST_S: u64 = 2 * 3_600;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -28,17 +28,17 @@ pub enum Fault {
     OneWay,
     FullDisk,
     Clock,
-    /// A node loses its disk.
+    /// A node restarts with an empty data directory.
     Replace,
-    /// A node leaves, and comes back as a new one.
+    /// A node is decommissioned, then rejoins with an empty data directory.
     Leave,
-    /// A node is removed while it is dead, and comes back as a new one.
+    /// A node is killed and removed from the cluster, then rejoins with an empty data directory.
     Remove,
-    /// A node gets another share of the data.
+    /// A node restarts with a different weight, which triggers rebalancing.
     Weigh,
 }
 
-/// What goes wrong before the clients take new items.
+/// The faults injected in each round, in order.
 pub const CHAPTER: [Fault; 16] = {
     use Fault::{
         Alone, Clock, Cut, FullDisk, Kill, Leave, OneWay, Pause, Remove, Replace, Stop, Weigh,
@@ -49,21 +49,20 @@ pub const CHAPTER: [Fault; 16] = {
     ]
 };
 
-/// Those that come as second ones.
+/// Faults that may be injected during a membership change.
 const SECOND: [Fault; 4] = [Fault::Kill, Fault::Pause, Fault::Alone, Fault::OneWay];
 
-/// Everything that can be done to the cluster.
+/// Injects faults and membership changes into a cluster.
 pub struct Faults<'c> {
     pub cluster: &'c Cluster,
     network: Network,
-    /// None where nodes cannot be lied to.
+    /// One fault shim per node. Empty if the shim cannot be built on this machine.
     shims: Vec<Shim>,
     pub dice: Dice,
 }
 
 impl<'c> Faults<'c> {
-    /// Starts the nodes, and makes the table on which the clients work. It has three copies from the
-    /// beginning.
+    /// Starts the nodes, creates the strict table and waits until it has three replicas.
     pub fn new(cluster: &'c Cluster, network: Network, shims: Vec<Shim>, seed: u64) -> Self {
         cluster.start_all();
         let table = r#"{"consistency":"strict"}"#;
@@ -77,7 +76,7 @@ impl<'c> Faults<'c> {
         (self.dice.next_u64() % bound as u64) as usize
     }
 
-    /// Breaks something, lets the clients get on as far as they can, and mends it.
+    /// Injects a fault, lets the clients run, and heals it.
     pub fn play(&mut self, shared: &Shared, fault: Fault) {
         use Fault::{Clock, FullDisk, Leave, Remove, Replace, Weigh};
         if matches!(fault, FullDisk | Clock) && self.shims.is_empty() {
@@ -85,7 +84,7 @@ impl<'c> Faults<'c> {
         }
         let node = self.below(NODES);
         if matches!(fault, Replace | Leave | Remove | Weigh) {
-            // Another copy may be the last one.
+            // Wait for full replication first, so that the change cannot destroy the last replica.
             self.wait_whole();
             let second = SECOND[self.below(SECOND.len())];
             let other = (node + 1 + self.below(NODES - 1)) % NODES;
@@ -112,12 +111,13 @@ impl<'c> Faults<'c> {
             Fault::Kill => process.kill9(),
             Fault::Pause => process.pause(),
             Fault::Stop => drop(process.stop()),
-            // Whatever clients of the node that is alone are told, the others go on.
+            // Requests to the isolated node may fail, but the majority makes progress.
             Fault::Alone => self.network.split(&[node]),
             Fault::Cut => self.network.cut(node, other),
             Fault::OneWay => self.network.cut_one_way(node, other),
             Fault::FullDisk => {
-                // A node that is just starting would end, and somebody would have to start it again.
+                // Wait until all nodes are up, because a node exits if its disk is full during
+                // startup.
                 assert!(self.cluster.settle(), "ports stay theirs");
                 self.shims[node].no_space(true);
             }
@@ -137,7 +137,7 @@ impl<'c> Faults<'c> {
         }
     }
 
-    /// A node begins to go, or to be another one.
+    /// Starts to decommission, reweight, wipe or remove a node.
     fn send_off(&mut self, fault: Fault, node: usize) {
         let weight = ["0.5", "1", "2", "4"][self.below(4)];
         let process = &self.cluster.nodes[node];
@@ -161,7 +161,8 @@ impl<'c> Faults<'c> {
         }
     }
 
-    /// It has gone where it should, and comes back.
+    /// Completes a membership change, rejoins the node if it was removed, and waits for full
+    /// replication.
     fn take_in(&mut self, fault: Fault, node: usize) {
         let process = &self.cluster.nodes[node];
         let name = &process.name;
@@ -188,10 +189,10 @@ impl<'c> Faults<'c> {
         self.wait_whole();
     }
 
-    /// Waits until all nodes are there and strict tables have all their copies.
+    /// Waits until all nodes are up and all strict tables are fully replicated.
     fn wait_whole(&self) {
         assert!(self.cluster.settle(), "ports stay theirs");
-        // A busy machine may take long. Only a cluster that says nothing new any more is stuck.
+        // Recovery can be slow on a busy machine, so time out only if the status stops changing.
         let mut said = Vec::new();
         while said.last() != Some(&json!([])) {
             let news = eventually("strict tables lack less", || {

@@ -1,4 +1,4 @@
-//! Disks that are gone: a node that comes back with its name and nothing else.
+//! Tests nodes that restart under the same name with an empty data directory.
 
 use std::fs;
 
@@ -7,10 +7,10 @@ use rusqlite::{Connection, OpenFlags};
 use super::workload::{TABLES, heal_and_judge, work_under};
 use crate::common::{Cluster, Expect, Node, Plan, eventually, item};
 
-/// How many operations go well between two faults.
+/// Number of operations that must succeed between two faults.
 const BETWEEN: usize = 60;
 
-/// How many items lie on a node's disk.
+/// Counts the item rows in a node's database files.
 fn items_on_disk(node: &Node) -> Result<u64, String> {
     let said = |error: rusqlite::Error| format!("{}: {error}", node.name);
     let mut count = 0;
@@ -60,7 +60,7 @@ fn a_wiped_node_is_filled_again_without_anyone_reading() {
             }
         });
     }
-    // Every disk was lost once, one after the other.
+    // Every disk has now been wiped once, and all items must have survived.
     assert!(cluster.settle());
     for key in 0..ITEMS {
         let path = item("raw", format!("k{key}"));

@@ -1,11 +1,10 @@
-//! Clients that work while faults come and go, and remember what they were told.
+//! The client workload for the fault tests, which records an operation history.
 //!
-//! Promises: each client thread talks to one node and goes to the next when that
-//! one does not answer, as a service with a list of nodes would; it keeps the
-//! context of what it read or wrote last; no request is sent twice, so what has no
-//! answer stays unknown. What is done, in turn: an addition to an `or-cart`, a
-//! blind write to a `cart-union`, an addition to a `pn-counter`, a write to a
-//! register without reconciler with the context kept, and reads of these.
+//! Each client thread uses one node and fails over to the next on errors, like an application with
+//! a list of endpoints. It keeps the causal context of its latest read or write. Requests are never
+//! retried, so a request without a response stays indeterminate. Clients cycle through: adding to
+//! an `or-cart`, writing blindly to a `cart-union`, incrementing a `pn-counter`, writing with a
+//! context to a table without a reconciler, and reads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -20,7 +19,7 @@ use super::judge::{Addition, Count, Final, History, Outcome, SetRead, Verdict, W
 use crate::common::http::values;
 use crate::common::{Cluster, Expect, Http, Reply, Request, item, until};
 
-/// The tables that the clients use.
+/// Config of the tables that the workload uses.
 pub const TABLES: &str = "
 [tables.carts]
 reconciler = \"or-cart\"
@@ -35,26 +34,23 @@ reconciler = \"pn-counter\"
 max_siblings = 10000
 ";
 
-/// How long a client waits for an answer: more than the nodes take to give up
-/// on one another, with the `timeout_ms` that they are told.
+/// Client-side timeout, which is longer than the server-side `timeout_ms`.
 const PATIENCE: Duration = Duration::from_secs(4);
 const TIMEOUT: &str = "timeout_ms=2500";
-/// How many client threads there are.
 const CLIENTS: usize = 4;
-/// How many items of each kind.
 const ITEMS: usize = 2;
-/// Past this many elements an item is left, and another one is begun: states
-/// travel whole, and this is about faults, not about size.
+/// Clients move to a new item after adding this many elements. Replication sends full states, and
+/// these tests are not about large items.
 const ELEMENTS_PER_ITEM: usize = 150;
 
-/// What clients do while faults come and go.
+/// Lets the fault-injecting thread wait for clients to make progress.
 pub struct Progress<'w> {
     acknowledged: &'w AtomicUsize,
     broken: &'w AtomicBool,
 }
 
 impl Progress<'_> {
-    /// Waits until so many more operations went well.
+    /// Waits until the given number of additional operations has succeeded.
     #[track_caller]
     pub fn wait_for(&self, more: usize) {
         let enough = self.acknowledged.load(Ordering::Relaxed) + more;
@@ -65,12 +61,12 @@ impl Progress<'_> {
     }
 }
 
-/// Lets clients work while `disturb` runs. Returns what they were told.
+/// Runs the client workload until `inject_faults` returns. Returns the operation history.
 pub fn work_under(cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> History {
     work_on("k", cluster, disturb)
 }
 
-/// The same, on items whose keys begin so.
+/// Runs the client workload on keys with the given prefix until `inject_faults` returns.
 pub fn work_on(keys: &str, cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> History {
     let (acknowledged, broken) = (AtomicUsize::new(0), AtomicBool::new(false));
     let stop = AtomicBool::new(false);
@@ -99,7 +95,7 @@ pub fn work_on(keys: &str, cluster: &Cluster, disturb: impl FnOnce(&Progress)) -
                 })
             })
             .collect();
-        // Clients end when this does, however it does.
+        // The guard stops the clients even if `inject_faults` panics.
         let stopping = Stop(&stop);
         disturb(&Progress { acknowledged: &acknowledged, broken: &broken });
         drop(stopping);
@@ -119,7 +115,7 @@ impl Drop for Stop<'_> {
     }
 }
 
-/// Tells when a client panics, so that nobody waits for it.
+/// Sets a flag if a client thread panics, so that the test stops waiting for progress.
 struct Alarm<'s>(&'s AtomicBool);
 
 impl Drop for Alarm<'_> {
@@ -130,7 +126,7 @@ impl Drop for Alarm<'_> {
     }
 }
 
-/// The context that a client keeps, and the values that it covers.
+/// A client's causal context for a register, and the values that the context covers.
 #[derive(Clone, Default)]
 struct Known {
     token: Option<String>,
@@ -175,8 +171,8 @@ impl Client<'_> {
         self.clock.now().monotonic_ms
     }
 
-    /// Asks one node, or the next where nothing could be sent. After an answer
-    /// that is no good, the next request goes to the next node.
+    /// Sends a request to the current node, skipping unreachable nodes. After a failure, later
+    /// requests go to the next node.
     fn ask(&mut self, kind: &'static str, request: Request) -> (Outcome, Option<Reply>) {
         let mut answer = self.nodes[self.at].try_send(request.clone());
         for _ in 1..self.nodes.len() {
@@ -192,7 +188,7 @@ impl Client<'_> {
                 404 if kind == "read" && reply.problem().code == "not_found" => {
                     (Outcome::Acknowledged, Some(reply))
                 }
-                // Refused, and perhaps stored all the same.
+                // The request failed, but the write may still have been stored.
                 503 | 504 | 507 | 500 => (Outcome::Unknown, Some(reply)),
                 other => panic!("{other}: {:?}", reply.problem()),
             },
@@ -206,7 +202,7 @@ impl Client<'_> {
         } else {
             tally.1 += 1;
             self.at = (self.at + 1) % self.nodes.len();
-            // Whoever finds a closed door does not hammer on it.
+            // Back off briefly after a failure.
             thread::sleep(Duration::from_millis(5));
         }
         (outcome, reply)
@@ -279,7 +275,7 @@ impl Client<'_> {
     }
 }
 
-/// The elements of a set, as a read shows it.
+/// Parses the elements of a set from a read response. A 404 is an empty set.
 fn elements(reply: &Reply) -> BTreeSet<String> {
     match reply.status.as_u16() {
         404 => BTreeSet::new(),
@@ -291,7 +287,7 @@ fn elements(reply: &Reply) -> BTreeSet<String> {
     }
 }
 
-/// The values of a register with siblings. Their dots are distinct.
+/// Returns a register's sibling values, and asserts that their dots are unique.
 fn register(reply: &Reply) -> BTreeSet<String> {
     let siblings = reply.siblings();
     let dots: BTreeSet<&str> = siblings.iter().map(|sibling| &*sibling.dot).collect();
@@ -302,7 +298,7 @@ fn register(reply: &Reply) -> BTreeSet<String> {
         .collect()
 }
 
-/// What this node says is there, with all replicas asked.
+/// Reads the final value of every item in the history through one node, with `r=all`.
 pub fn read_all(http: &Http, history: &History) -> Final {
     let get = |path: &str, query: &str| http.get(&format!("{path}?r=all{query}"));
     let mut end = Final::default();
@@ -328,8 +324,8 @@ pub fn read_all(http: &Http, history: &History) -> Final {
     end
 }
 
-/// Waits until the cluster has converged, judges what every node says, and
-/// prints what came of it.
+/// Waits for convergence, checks the history against the state read through each node, and prints a
+/// summary.
 #[track_caller]
 pub fn heal_and_judge(name: &str, cluster: &Cluster, history: &History) -> Verdict {
     let converged = super::heal::converge(cluster, history.paths());

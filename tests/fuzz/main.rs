@@ -1,21 +1,17 @@
-//! Bytes from outside, bent: what decodes them neither panics nor takes memory
-//! that the bytes do not account for.
+//! Mutation fuzzing of the decoders for untrusted input.
 //!
-//! Targets: context tokens, peer frames, stored rows, percent-encoded paths, the membership
-//! record, credentials (`strangers.rs`) and the formats of strict tables (`strict.rs`).
-//! Each begins with real encodings and bends them with
-//! flips, cuts, repeats, splices and lengths that lie; where the encoding has a
-//! checksum it is made right again, so that the decoder behind it is reached.
-//! Whatever still decodes is bent further. Held against every case:
+//! Targets: context tokens, peer frames, stored rows, percent-encoded paths, the membership record,
+//! credentials and the formats of strict tables. Each target starts from valid encodings and
+//! mutates them with bit flips, truncation, duplication, splicing and bogus lengths. Checksums are
+//! recomputed, so that the mutated input reaches the decoder. Inputs that still decode join the
+//! corpus. Every case is checked for:
 //!
 //! - no panic (debug assertions and overflow checks are on);
-//! - the most memory held at once is within a bound per byte of input plus a
-//!   constant, counted by the allocator of this very process;
-//! - what decodes encodes again to something that decodes to the same.
+//! - peak memory within a linear bound of the input size, measured by this process's allocator;
+//! - round trip: re-encoding a decoded value and decoding it again gives the same value.
 //!
-//! `KINFOLD_FUZZ_CASES` says how many cases each target gets (2,000 unless set)
-//! and `KINFOLD_FUZZ_SEED` which ones; a failure names its case, its seed and its
-//! bytes. Not promised: that coverage guides the bending, as a fuzzer's would be.
+//! `KINFOLD_FUZZ_CASES` sets the number of cases per target (default 2,000) and `KINFOLD_FUZZ_SEED`
+//! the seed. A failure reports its case, seed and input. The fuzzer is not coverage-guided.
 
 mod strangers;
 mod strict;
@@ -43,7 +39,7 @@ use kinfold::protocol::replica::{Draft, Minting, Mutation, Row, SiblingLimits, a
 use kinfold::protocol::time::Now;
 use kinfold::store::row;
 
-// Memory, counted per thread: tests run side by side.
+// Tracks allocated bytes per thread, because tests run in parallel.
 
 struct Counting;
 
@@ -53,7 +49,7 @@ thread_local! {
 }
 
 fn grew(bytes: usize) {
-    // Threads that end allocate after their locals are gone; nobody measures them.
+    // An exiting thread may allocate after its thread-locals are destroyed; that is not counted.
     let held = HELD.try_with(|held| {
         held.set(held.get().wrapping_add(bytes));
         held.get()
@@ -67,22 +63,22 @@ fn grew(bytes: usize) {
 
 fn shrank(bytes: usize) {
     if HELD.try_with(|held| held.set(held.get().wrapping_sub(bytes))).is_err() {
-        // As above.
+        // The thread is exiting, so this deallocation is not counted.
     }
 }
 
-// SAFETY: every call is handed to the system's allocator as it came; counting
-// touches no memory that it gives out.
+// SAFETY: every call is forwarded unchanged to the system allocator, and counting never touches the
+// allocated memory.
 unsafe impl GlobalAlloc for Counting {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         grew(layout.size());
-        // SAFETY: the caller keeps the contract of `alloc`.
+        // SAFETY: the caller upholds the contract of `alloc`.
         unsafe { System.alloc(layout) }
     }
 
     unsafe fn dealloc(&self, at: *mut u8, layout: Layout) {
         shrank(layout.size());
-        // SAFETY: the caller keeps the contract of `dealloc`.
+        // SAFETY: the caller upholds the contract of `dealloc`.
         unsafe { System.dealloc(at, layout) }
     }
 }
@@ -90,7 +86,7 @@ unsafe impl GlobalAlloc for Counting {
 #[global_allocator]
 static ALLOCATOR: Counting = Counting;
 
-/// What came of a run, and the most memory that it held at once beyond before.
+/// Runs a closure and returns its result and its peak additional memory use in bytes.
 fn measured<T>(run: impl FnOnce() -> T) -> (T, usize) {
     let before = HELD.with(Cell::get);
     PEAK.with(|peak| peak.set(before));
@@ -98,12 +94,12 @@ fn measured<T>(run: impl FnOnce() -> T) -> (T, usize) {
     (made, PEAK.with(Cell::get).saturating_sub(before))
 }
 
-// Bending.
+// Input mutation.
 
-/// How many bent inputs are kept to be bent further.
+/// Maximum number of inputs retained for further mutation.
 const MAX_POOL: usize = 512;
 
-/// Numbers, as variable-length integers, that lengths and counters trip over.
+/// Varint encodings of boundary values that tend to break length and counter handling.
 const VARINTS: &[&[u8]] = &[
     &[0],
     &[1],
@@ -119,7 +115,7 @@ const VARINTS: &[&[u8]] = &[
 struct Bender {
     dice: Dice,
     pool: Vec<Vec<u8>>,
-    /// How many inputs the pool began with; those stay.
+    /// Number of seed inputs at the start of the corpus. They are never evicted.
     real: usize,
 }
 
@@ -184,7 +180,7 @@ impl Bender {
     }
 
     fn keep(&mut self, bytes: Vec<u8>) {
-        // Longer than any real one by far: bending it teaches nothing new.
+        // Inputs much longer than any seed are unlikely to reach new code.
         const MAX_KEPT_BYTES: usize = 4 << 10;
         if bytes.len() > MAX_KEPT_BYTES {
             return;
@@ -205,15 +201,15 @@ fn number(name: &str, otherwise: u64) -> u64 {
     }
 }
 
-/// The most that may be held at once for an input of so many bytes.
+/// Limit on a decoder's peak memory: `per_byte` times the input size, plus `constant`.
 #[derive(Clone, Copy)]
 struct Bound {
     per_byte: usize,
     constant: usize,
 }
 
-/// Bends `real` inputs, seals each and has it decoded. `decode` gives none for
-/// what is refused; what it gives is encoded again, and must decode the same.
+/// Mutates `seed_inputs`, frames each result and decodes it. `decode` returns `None` for rejected
+/// input; accepted values must survive an encode-decode round trip.
 fn fuzz<T: PartialEq + Debug>(
     target: &str,
     real: Vec<Vec<u8>>,
@@ -259,7 +255,7 @@ fn fuzz<T: PartialEq + Debug>(
     );
 }
 
-// Real things.
+// Valid sample values, used as seed inputs.
 
 fn dot(node: u64, counter: u64) -> Dot {
     let actor = Actor { node: NodeId(node), epoch: Epoch(node * 0x0101_0101) };
@@ -354,7 +350,7 @@ fn persisted() -> Persisted {
     }
 }
 
-/// The node whose record it is.
+/// Returns the identity of the node that the sample membership record belongs to.
 fn identity() -> Identity {
     Identity {
         node: NodeId(1),
@@ -369,7 +365,7 @@ fn identity() -> Identity {
     }
 }
 
-/// The record as a cluster keeps it that uses the newest of everything.
+/// Encodes a membership record in the newest format version.
 fn newest_record(persisted: &Persisted) -> Vec<u8> {
     let mut bytes = vec![u8::try_from(NEWEST).expect("there are few versions")];
     bytes.extend(format::encode(persisted, NEWEST).expect("the newest lacks nothing"));
@@ -379,7 +375,7 @@ fn newest_record(persisted: &Persisted) -> Vec<u8> {
 #[test]
 fn context_tokens() {
     let key = key();
-    // Version, checksum and item lie before the context.
+    // Strip the version byte and checksum, which are recomputed after mutation.
     let real = contexts().into_iter().map(|context| {
         let token = token::of_read(&key, &context);
         let bytes = URL_SAFE_NO_PAD.decode(token).expect("our own token");
@@ -455,7 +451,7 @@ fn fuzz_frames(target: &str, messages: &[Message], bound: Bound) {
 #[test]
 fn stored_rows() {
     let key = key();
-    // Version and checksum lie before the state hash.
+    // Strip the version byte and checksum, which are recomputed after mutation.
     let real = rows().into_iter().map(|bytes| bytes[5..].to_vec());
     fuzz(
         "stored rows",
@@ -515,7 +511,7 @@ fn membership_records() {
         <[u8]>::to_vec,
         |bytes| Machine::read_record(bytes).ok(),
         |persisted| {
-            // Whatever passes for a record, a node starts with it.
+            // A node must be able to start from any record that decodes.
             let mut dice = Dice::from_seed(1);
             let now = Now { wall_us: 1, monotonic_ms: 1 };
             let (_, effects) = Machine::new(

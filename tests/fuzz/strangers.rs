@@ -1,4 +1,4 @@
-//! What strangers say before anybody knows who they are: keys, grants, sites, signatures.
+//! Fuzzes the parsers for unauthenticated input: access keys, permissions, origins and signatures.
 
 use kinfold::api::access::browsers::Site;
 use kinfold::protocol::access::{Grant, KeyId, Secret, Token};
@@ -7,7 +7,6 @@ use kinfold::signing::Signed;
 
 use super::{Bound, fuzz};
 
-/// When a request was signed.
 const THEN_US: u64 = 1_700_000_000_000_000;
 
 #[test]
@@ -29,7 +28,7 @@ fn what_strangers_show() {
         |bytes| String::from_utf8_lossy(bytes).into_owned().into_bytes(),
         |text| {
             let text = std::str::from_utf8(text).expect("it was made text");
-            // Nothing that was bent is taken for the signature of anything.
+            // No mutated signature may pass verification.
             let is_signed = signed.check(&secrets, THEN_US, text).is_ok();
             assert!(!is_signed || text.trim_end() == signature, "{text}");
             let is_site = text.parse::<Site>().is_ok();

@@ -21,10 +21,11 @@ use super::{Bound, fuzz, fuzz_frames};
 
 const PINNED: &str = include_str!("../../src/strict/tests/pins/5.txt");
 
-/// One byte of input can decode to an enum of some hundred bytes, in a vector that has just doubled.
+/// The bound is high because one input byte can decode to an enum of several hundred bytes, in a
+/// vector whose capacity has just doubled.
 const MEMORY: Bound = Bound { per_byte: 512, constant: 16 << 10 };
 
-/// Returns the pinned texts of the samples with this name.
+/// Returns the pinned encodings of the samples with this name, as text.
 fn pinned_texts(name: &str) -> Vec<&'static str> {
     let lines = PINNED.lines().filter_map(|line| line.split_once(": "));
     let named = lines.filter(|(label, _)| label.split(' ').next() == Some(name));
@@ -33,7 +34,7 @@ fn pinned_texts(name: &str) -> Vec<&'static str> {
     texts
 }
 
-/// Returns the pinned bytes of the samples with this name.
+/// Returns the pinned encodings of the samples with this name, decoded from hex.
 fn pinned(name: &str) -> Vec<Vec<u8>> {
     let decode = |hex: &str| data_encoding::HEXLOWER.decode(hex.as_bytes()).expect("hex");
     pinned_texts(name).into_iter().map(decode).collect()
@@ -81,7 +82,7 @@ fn internal_rows() {
     fuzz_type::<Record>("history-record");
 }
 
-/// A leader executes whatever edit decodes, so this target executes it too.
+/// A Raft leader executes any DynamoDB write that decodes, so this target executes the input too.
 #[test]
 fn dynamodb_edits() {
     const ITEM: &[u8] = br#"{"pk":{"S":"alice"},"sk":{"N":"1"},"lines":{"M":{"sku":{"L":[]}}}}"#;

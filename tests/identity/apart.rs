@@ -1,4 +1,4 @@
-//! Copies that become a cluster of their own.
+//! Tests `--as-new-cluster`, which starts an independent cluster from copied data directories.
 
 use super::{copy, logs};
 use crate::common::{Cluster, Expect, Launch, Plan, Reply, item};
@@ -24,7 +24,7 @@ fn copies_become_a_cluster_of_their_own_beside_the_original() {
         node.start();
         node.wait_ready();
     }
-    // Started again with the same option it is the same cluster.
+    // Restarting with the same `--as-new-cluster` value keeps the same cluster.
     for _ in 0..2 {
         for twin in &copies.nodes {
             twin.set_launch(Launch {
@@ -43,7 +43,7 @@ fn copies_become_a_cluster_of_their_own_beside_the_original() {
             assert_eq!(twin.stop().code(), Some(0));
         }
     }
-    // And without it, too.
+    // The clone also stays separate once the option is dropped.
     for twin in &copies.nodes {
         twin.set_launch(Launch::default());
         twin.start();
@@ -64,7 +64,7 @@ fn copies_of_strict_tables_go_on_without_the_original() {
     let path = |key: usize| format!("{}?timeout_ms=20000", item("locks", format!("k{key}")));
     let put = |key: usize| cluster.at(key % 3).put(&path(key), format!("v{key}")).is(204);
     let versions: Vec<u64> = (0..20).map(|key| version(&put(key))).collect();
-    // One disk, and all of them.
+    // Create one clone from a single data directory and one from all three.
     let copies = [1, 3].map(|count| Cluster::prepare(count, Plan::default()));
     for (place, node) in cluster.nodes.iter().enumerate() {
         node.stop();

@@ -1,4 +1,4 @@
-//! Nodes that boot in the wrong order.
+//! Tests cluster bootstrap when nodes start in the wrong order or with the wrong seeds.
 
 use std::fs;
 
@@ -20,7 +20,7 @@ fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
     first.forget();
     first.start();
     first.wait_ready();
-    // What it takes while it is alone is not lost.
+    // Writes that the wiped seed accepts before it finds the old cluster must survive.
     for table in ["mine", "gone"] {
         let path = format!("/v1/tables/{table}");
         first.http().put(&path, r#"{"n":1}"#).is(201);
@@ -40,7 +40,7 @@ fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
         });
         assert_eq!(node.members(), ["a", "b", "c"]);
     }
-    // What the others have deleted stays so.
+    // A table that the old cluster had dropped stays dropped.
     first.http().get(&item("gone", "k")).refused(404, "no_such_table");
     logs(first, "values stay where they are");
     let mut entries = fs::read_dir(first.data_dir()).expect("a data directory");
@@ -50,7 +50,7 @@ fn a_first_seed_on_an_empty_disk_founds_no_cluster_that_stays() {
     }));
 }
 
-/// A staging node gets production's seeds by mistake: nothing of it may reach production.
+/// If a staging node is given production's seeds by mistake, none of its data may reach production.
 #[test]
 fn a_cluster_that_was_founded_alone_stays_what_it_is() {
     let alone = Cluster::prepare(1, Plan::with(TABLES));
@@ -69,7 +69,7 @@ fn a_cluster_that_was_founded_alone_stays_what_it_is() {
     for node in &production.nodes {
         node.http().get(&item("raw", "staging")).is(404);
     }
-    // As it says, without those seeds it goes on.
+    // Removing the seeds, as the error message advises, lets the node start again.
     staging.configure(&[], TABLES);
     staging.start();
     staging.wait_ready();

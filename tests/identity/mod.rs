@@ -1,9 +1,7 @@
-//! A data directory cannot hurt anyone: whatever it is started as, copied from or put
-//! back to, on real processes.
+//! Tests that a misconfigured, copied or restored data directory cannot harm a cluster.
 //!
-//! Each file has one kind of mistake: `refused.rs` starts that leave no trace, `names.rs`
-//! two nodes of one name, `apart.rs` copies that become a cluster of their own, `past.rs`
-//! directories that went back in time, `founding.rs` nodes that boot in the wrong order.
+//! Each submodule covers one scenario: rejected startups, duplicate node names, cloned clusters,
+//! outdated directories and nodes that bootstrap in the wrong order.
 
 mod apart;
 mod founding;
@@ -17,7 +15,7 @@ use std::path::{Path, PathBuf};
 
 use crate::common::{Node, eventually};
 
-/// The files in a folder and below, with what is in them.
+/// Reads all files under a directory recursively, keyed by path.
 fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(folder).expect("a folder") {
@@ -32,7 +30,7 @@ fn contents(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     found
 }
 
-/// Copies a folder with everything in it, in the place of what was there.
+/// Copies a directory recursively, replacing the destination.
 pub fn copy(from: &Path, to: &Path) {
     if to.exists() {
         fs::remove_dir_all(to).expect("it goes");
@@ -49,7 +47,7 @@ pub fn copy(from: &Path, to: &Path) {
     }
 }
 
-/// Waits until a node says this on `/readyz`.
+/// Waits until a node's `/readyz` fails with a reason containing `expected`.
 #[track_caller]
 fn says(node: &Node, wanted: &str) {
     eventually(&format!("node {} says {wanted:?}", node.name), || {
@@ -61,7 +59,7 @@ fn says(node: &Node, wanted: &str) {
     });
 }
 
-/// Waits until a node has logged this.
+/// Waits until a node's log contains `expected`.
 #[track_caller]
 pub fn logs(node: &Node, wanted: &str) {
     eventually(&format!("node {} logs {wanted:?}", node.name), || {

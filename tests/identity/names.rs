@@ -1,4 +1,4 @@
-//! Two nodes of one name: the one that runs keeps it.
+//! Tests node names. If two nodes claim the same name, the running member keeps it.
 
 use super::{copy, logs, says};
 use crate::common::{Cluster, Expect, Launch, Plan, free_port, item, until};
@@ -14,7 +14,7 @@ fn a_newcomer_with_a_taken_name_waits_and_says_why() {
     newcomer.start();
     says(newcomer, &cluster.nodes[0].address());
     says(newcomer, "--as-new-cluster");
-    // It stays out when the one that it asked first has gone, and never was a member.
+    // The duplicate stays excluded while the original restarts, and never becomes a member.
     cluster.nodes[0].stop();
     cluster.wait_seen(1, 0, false);
     cluster.restart(0);
@@ -52,7 +52,8 @@ fn copies_of_a_running_cluster_change_nothing_in_it() {
     }
 }
 
-/// The original stands still while its copy starts, so that nobody can know.
+/// The original is paused while its copy starts, so the cluster cannot detect the duplicate at
+/// first.
 #[test]
 fn when_two_lives_meet_the_moved_one_stays_out() {
     let cluster = Cluster::start(3, Plan::with(TABLES));

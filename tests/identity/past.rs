@@ -1,11 +1,11 @@
-//! Directories that went back in time.
+//! Tests nodes whose data directory is restored from an older copy.
 
 use std::fs;
 
 use super::{copy, logs, says};
 use crate::common::{Cluster, Expect, Plan, eventually, item, until};
 
-/// Writes that are not on a copy made before them.
+/// Writes ten items with the given key prefix to all three replicas.
 fn write(cluster: &Cluster, prefix: &str) {
     for key in 0..10 {
         let path = format!("{}?w=3", item("raw", format!("{prefix}{key}")));
@@ -13,7 +13,8 @@ fn write(cluster: &Cluster, prefix: &str) {
     }
 }
 
-/// Waits until the others have heard more of the node than its copy reserved.
+/// Waits until node 2's heartbeat counter exceeds the value reserved in an earlier copy of its
+/// directory.
 fn let_live(cluster: &Cluster) {
     let rounds = || {
         let text = cluster.at(2).get("/metrics").is(200).text();
@@ -22,7 +23,8 @@ fn let_live(cluster: &Cluster) {
         count.and_then(|count| count.parse::<f64>().ok()).expect("a figure")
     };
     let before = rounds();
-    // Some 256 comparisons a second, and ten heartbeats; on a busy machine fewer of those.
+    // Use anti-entropy as a clock: about 256 comparisons and 10 heartbeats per second, fewer on a
+    // busy machine.
     until("time passes", || rounds() >= before + 3_000.0);
 }
 
@@ -30,13 +32,13 @@ const TABLES: &str = "exchange_interval = \"1s\"\nreap_after = \"10s\"\n[tables.
 
 #[test]
 fn a_snapshot_of_a_running_node_is_noticed_and_filled() {
-    // No deletion is forgotten meanwhile: that would be another reason to fill the node.
+    // Avoid tombstone GC during this test, because it would be a second reason to rebuild the node.
     let tables = "exchange_interval = \"1s\"\n[tables.raw]\n";
     let cluster = Cluster::start(3, Plan::with(tables));
     write(&cluster, "old");
     let node = &cluster.nodes[2];
     let snapshot = cluster.dir().join("snapshot");
-    // A volume's snapshot has all files as they were at one moment.
+    // Pause the node, so that the copy is atomic like a volume snapshot.
     node.pause();
     copy(&node.data_dir(), &snapshot);
     node.resume();
@@ -53,7 +55,8 @@ fn a_snapshot_of_a_running_node_is_noticed_and_filled() {
     });
 }
 
-/// Makes a copy of a node, and lets the others forget deletions that it does not know of.
+/// Copies node 2's directory, deletes items and waits for tombstone GC, then kills the node and
+/// restores the copy.
 fn outlive(cluster: &Cluster) -> std::path::PathBuf {
     let node = &cluster.nodes[2];
     let backup = cluster.dir().join("backup");

@@ -1,11 +1,12 @@
-//! Starts that are refused change nothing on disk, and are refused each time.
+//! Tests that a rejected startup changes nothing on disk and is rejected again on every attempt.
 
 use super::{contents, copy, says};
 use crate::common::{Cluster, Expect, Node, Plan, item, until};
 
 const TABLES: &str = "[tables.raw]\n";
 
-/// Starts a node twice: it says the same each time, and leaves its directory as it was.
+/// Starts a node twice, and asserts that it reports the same error and leaves its data directory
+/// unchanged.
 #[track_caller]
 fn is_refused_without_a_trace(node: &Node, wanted: &str) {
     let before = contents(&node.data_dir());
@@ -30,7 +31,7 @@ fn a_wrong_name_once_costs_nothing() {
     let node = &cluster.nodes[0];
     node.http().put("/v1/tables/notes", r#"{"n":1}"#).is(201);
     node.http().put(&item("notes", "k"), "precious").is(204);
-    // Once as it closed, and once as a crash left it, with the newest in the log.
+    // Test after a clean shutdown, and after a crash that leaves recent writes in the WAL.
     for is_crash in [false, true] {
         if is_crash {
             node.start();

@@ -1,19 +1,19 @@
-//! Writes that are sent again with their `Idempotency-Key`: one write, whichever nodes
-//! the attempts reach, at once or one after the other.
+//! Tests that retries with the same `Idempotency-Key` are applied once, whichever nodes they reach
+//! and even if they are concurrent.
 
 use std::thread;
 
 use super::*;
 use crate::common::Http;
 
-/// How often attempts race: each time another one may be first.
+/// Number of times that the attempts are raced, so that different nodes get to win.
 const RACES: usize = 20;
 
 fn keyed(request: Request, key: &str) -> Request {
     with(request, "idempotency-key", key)
 }
 
-/// Sends a request through every node at once.
+/// Sends the same request to every node concurrently and returns the responses.
 fn at_all_at_once(cluster: &Cluster, request: impl Fn() -> Request + Sync) -> Vec<Reply> {
     thread::scope(|scope| {
         let attempts = cluster.nodes.iter();
@@ -36,7 +36,7 @@ fn a_put_through_all_nodes_at_once_is_one_write_and_goes_with_its_delete() {
         for node in &cluster.nodes {
             assert_eq!(node.http().siblings(&path).len(), 1, "node {}", node.name);
         }
-        // Any of the answers is as good as another.
+        // The context from any of the responses covers the write.
         let token = replies[race % replies.len()].token();
         let delete = || keyed(Request::delete(&path), "second").context(&token).expect("a token");
         for reply in at_all_at_once(&cluster, delete) {
@@ -77,23 +77,23 @@ fn a_write_that_was_replaced_stays_so_and_a_key_is_for_one_request() {
     let why = cluster.at(1).send(other).refused(422, "idempotency_key_reused");
     assert!(why.contains("new key"), "{why}");
     assert_eq!(cluster.at(0).get(&path).is(200).text(), "bread");
-    // Keys of one item say nothing about another.
+    // Idempotency keys are scoped to one item.
     let elsewhere = item("raw", "again-elsewhere");
     cluster.at(0).send(keyed(Request::put(&elsewhere, "honey"), "k-1")).is(204);
 }
 
-/// How many writes come to an item between two attempts of one: more than its context has room for.
+/// Number of writes between an attempt and its retry: enough to evict the idempotency key from the
+/// item's context.
 const SINCE: usize = 40;
 
-/// What clients sent once, each for an item of its own, and what it is after all that came since.
+/// A request that was already applied, and the value that its item must still have after a retry.
 struct Sent {
     path: String,
     request: Box<dyn Fn() -> Request>,
     value: String,
 }
 
-/// Sends a request with a key until a node knows its outcome, as a client does: on a busy machine a
-/// node may need a second to answer its peers.
+/// Retries an idempotent request while it returns 503 or 504, which can happen on a busy machine.
 fn send_until_known(node: &Http, request: impl Fn() -> Request) -> Reply {
     const ATTEMPTS: usize = 20;
     let mut replies = (0..ATTEMPTS).map(|_| node.send(request()));
@@ -101,8 +101,8 @@ fn send_until_known(node: &Http, request: impl Fn() -> Request) -> Reply {
     known.expect("a node answers one of the attempts")
 }
 
-/// Sends a put, a deletion and an operation under keys, and then others to the same items, each by
-/// `nodes` in turn.
+/// Sends puts, deletes and an operation with idempotency keys, each followed by many more writes to
+/// the same item through `nodes` in rotation.
 fn send_and_go_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Vec<Sent> {
     let at = |turn: usize| cluster.at(nodes[turn % nodes.len()]);
     let mut sent = Vec::new();
@@ -145,13 +145,13 @@ fn send_and_go_on(cluster: &Cluster, name: &str, nodes: &[usize]) -> Vec<Sent> {
 }
 
 impl Sent {
-    /// It is sent again at a node, and changes nothing.
+    /// Retries the request on a node and asserts that the item is unchanged.
     fn again(&self, cluster: &Cluster, index: usize) {
         let reply = send_until_known(cluster.at(index), &self.request);
         let said = (reply.status.as_u16(), reply.text());
         assert!([200, 204].contains(&said.0), "{}: {said:?}", self.path);
         for node in &cluster.nodes {
-            // The last of the copies may not have heard of it yet.
+            // Read with `r=all`, because the retry may not have reached every replica yet.
             let read = node.http().get(&format!("{}?r=all", self.path)).is(200);
             let (node, path) = (&node.name, &self.path);
             assert_eq!(read.text(), self.value, "{path} at {node}");

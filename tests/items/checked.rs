@@ -1,5 +1,5 @@
-//! Tables with `check_values`: what their reconciler refuses is refused when it is
-//! written, in the module's own words, and never stored.
+//! Tests `check_values`: a value that the reconciler rejects is never stored, and the write fails
+//! with the module's error message.
 
 use super::*;
 use crate::common::eventually;
@@ -11,7 +11,8 @@ fn set(cluster: &Cluster, definition: &str) -> Reply {
     cluster.at(1).send(change).is(200)
 }
 
-/// A config file's setting that 0.1 does not know holds once all nodes are seen.
+/// Waits until every node reports this `check_values` setting. Release 0.1 does not support it, so
+/// it only takes effect once all members' versions are known.
 fn wait_checked(cluster: &Cluster, is: bool) {
     for node in &cluster.nodes {
         eventually(&format!("node {} has check_values = {is}", node.name), || {
@@ -40,7 +41,7 @@ fn a_value_that_the_reconciler_refuses_is_refused_at_the_put() {
     let both = cluster.at(2).get(&path).is(200).document();
     assert_eq!(both, json!({"apple": 1, "pear": 2}));
 
-    // Whoever turns it off gets what the table took before.
+    // With `check_values` off, the table accepts any value again.
     set(&cluster, r#"{"check_values":false}"#);
     wait_checked(&cluster, false);
     cluster.at(0).put(&item("checked", "other"), "milk").is(204);

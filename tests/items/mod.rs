@@ -1,5 +1,5 @@
-//! Items on three real nodes: what is written at one is read at another. What one node
-//! answers to which request is tested in `src/api/tests/`.
+//! Tests item replication across three real nodes. Single-node request handling is tested in the
+//! HTTP API crate.
 
 mod again;
 mod checked;
@@ -24,7 +24,7 @@ check_values = true
 reconciler = "pn-counter"
 "#;
 
-/// Three nodes for all tests of this file; each uses keys of its own.
+/// Returns the three-node cluster shared by these tests, each of which uses its own keys.
 fn cluster() -> Shared {
     static CLUSTER: SharedCluster = SharedCluster::new();
     CLUSTER.get(|| Cluster::start(3, Plan::with(TABLES)))
@@ -38,16 +38,16 @@ fn a_context_makes_the_difference_between_superseding_and_standing_beside() {
     let second = cluster.at(1).put_with(&path, "second", &first).is(204).token();
     assert_eq!(cluster.at(2).get(&path).is(200).text(), "second");
 
-    // Blind: it supersedes nothing. So does one whose writer saw less.
+    // A blind write and a write with a stale context both become siblings.
     cluster.at(2).put(&path, "blind").is(204);
     cluster.at(0).put_with(&path, "late", &first).is(204);
     assert_eq!(values(&cluster.at(1).siblings(&path)), [&b"blind"[..], b"late", b"second"]);
 
-    // The token of a write covers that write and what its client had seen.
+    // The context returned by a write covers that write and the context that it was sent with.
     cluster.at(1).put_with(&path, "third", &second).is(204);
     assert_eq!(values(&cluster.at(2).siblings(&path)), [&b"blind"[..], b"late", b"third"]);
 
-    // The token of a read covers everything that was read.
+    // The context returned by a read covers all returned siblings.
     let all = cluster.at(0).get(&path).is(300).token();
     let settle = format!("{path}?w=all&quorum=strict");
     let settled = cluster.at(1).put_with(&settle, "settled", &all).is(204);

@@ -1,4 +1,4 @@
-//! Settings of one table, changed through several nodes at once: all changes survive.
+//! Tests that concurrent updates to different settings of one table are all preserved.
 
 use std::thread;
 

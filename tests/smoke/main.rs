@@ -1,7 +1,7 @@
-//! Smoke tests on real server processes: one for each main path of the product, and the stored data
-//! and API surface of earlier releases. They need neither root nor a network.
+//! Smoke tests on real server processes: one for each main feature, plus compatibility with the
+//! stored data and API surface of earlier releases. They need neither root nor a network.
 //!
-//! `tests/program.rs` has the thorough tests on real processes, which `scripts/test-all` runs.
+//! The thorough integration tests are in the `program` test target, which `scripts/test-all` runs.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -22,7 +22,7 @@ use self::common::{
 /// A request timeout that leaves time for a leader election on a busy machine.
 const LONG_TIMEOUT: &str = "timeout_ms=60000";
 
-/// Runs a command of the CLI against the cluster, and returns its standard output.
+/// Runs a CLI command against the cluster and returns its stdout.
 #[track_caller]
 fn kinfold(cluster: &Cluster, arguments: &[&str]) -> String {
     common::use_batch_scheduling();
@@ -64,7 +64,7 @@ fn dev_cluster_merges_a_basket_and_removes_its_data_on_exit() {
     let data_dir = Path::new(ready["data_dir"].as_str().expect("a path"));
     assert!(data_dir.starts_with(dir.path()) && data_dir.exists());
 
-    // The examples of the README and the tour.
+    // These requests are the examples from the README and the introductory docs.
     nodes[0].put(&item("profiles", "alice"), "{}").is(204);
     assert_eq!(nodes[1].get(&item("profiles", "alice")).is(200).text(), "{}");
     let basket = item("baskets", "bob");
@@ -139,7 +139,7 @@ fn acknowledged_writes_survive_killing_all_nodes() {
 
 #[test]
 fn a_conditional_write_has_one_winner_after_leaders_fail() {
-    // Enough keys that each node leads the group of some.
+    // Enough keys that every node is the Raft leader for some of them.
     const KEYS: usize = 12;
     let cluster = cluster_with_strict_table();
     let create = |node: usize, key: usize| {

@@ -1,8 +1,9 @@
-//! The data that earlier releases stored opens completely (`tests/released/`).
+//! Tests that data written by earlier releases (`tests/released/`) is fully readable.
 //!
-//! Three nodes of the program under test take over a release's data directories and config files, at
-//! other addresses. Every node must return each item, table and module as that release did, also
-//! after a restart. Its context tokens, cursors, idempotency keys and access keys must still work.
+//! Three nodes of the binary under test start on a release's data directories and config files, at
+//! new addresses. Every node must return each item, table and module exactly as that release did,
+//! also after a restart. The release's context tokens, cursors, idempotency keys and access keys
+//! must still work.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use tokio::net::TcpSocket;
 use crate::common::http::with;
 use crate::common::{Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually};
 
-/// A release, and where its nodes listened: what their records say.
+/// An archived cluster from an earlier release, with the node addresses in its membership records.
 struct Kept {
     release: &'static str,
     addresses: [&'static str; 3],
@@ -31,11 +32,11 @@ const SECOND: Kept =
 const THIRD: Kept =
     Kept { release: "0.3", addresses: ["127.0.0.1:18809", "127.0.0.1:18810", "127.0.0.1:18811"] };
 
-/// The module that somebody had uploaded.
+/// Name of the custom module in the archived clusters.
 const UPLOADED: &str = "maxbytes";
 
-/// Keeps the old addresses: closed doors, behind which no node of another test can
-/// move in and be taken for the one that lived there.
+/// Binds the archived nodes' old addresses without listening, so that another test's node cannot be
+/// mistaken for an old peer.
 fn old_addresses(kept: &Kept) -> Vec<TcpSocket> {
     let hold = |address: &str| {
         let socket = TcpSocket::new_v4().map_err(|error| error.to_string())?;
@@ -49,7 +50,8 @@ fn old_addresses(kept: &Kept) -> Vec<TcpSocket> {
         .collect()
 }
 
-/// The cluster of a release, moved to free ports, and what its clients had read.
+/// Unpacks a release's cluster and configures it with free ports. Also returns the recorded
+/// responses.
 fn moved_in(kept: &Kept) -> (Cluster, Value) {
     let cluster = Cluster::prepare(3, Plan::default());
     let folder = cluster.dir().join("released");
@@ -68,7 +70,7 @@ fn moved_in(kept: &Kept) -> (Cluster, Value) {
         let mut config = read(format!("{}.toml", node.name))
             .replace(&format!("\"data/{}\"", node.name), &format!("{:?}", node.data_dir()))
             .replace("\"kinfold.secret\"", &format!("{:?}", folder.join("kinfold.secret")))
-            // Its deletions are to be there however late this runs.
+            // Disable tombstone GC, so that the archived tombstones survive however old they are.
             .replace("[cluster]", "[cluster]\nreap_after = \"100years\"");
         for (old, new) in kept.addresses.iter().zip(cluster.seeds()) {
             config = config.replace(old, &new);
@@ -81,7 +83,7 @@ fn moved_in(kept: &Kept) -> (Cluster, Value) {
     (cluster, expected)
 }
 
-/// An answer, as `expected.json` tells it.
+/// Converts a response to the format used in `expected.json`.
 fn told(reply: &Reply) -> Value {
     let mut told = json!({
         "status": reply.status.as_u16(),
@@ -106,7 +108,7 @@ fn told(reply: &Reply) -> Value {
     told
 }
 
-/// Every node answers for everything as the release did.
+/// Asserts that every node returns the same items, tables and modules as the old release did.
 fn assert_as_stored(cluster: &Cluster, expected: &Value) {
     let items = expected["items"].as_object().expect("items");
     let expected_everywhere = expected["on_every_node"].as_array();
@@ -114,14 +116,15 @@ fn assert_as_stored(cluster: &Cluster, expected: &Value) {
         let http = node.http();
         let mut other = Vec::new();
         for (path, expected) in items {
-            // Some lay as hints elsewhere when the release stopped.
+            // Skip `r=1` for items that some replica was still missing (as pending hints) when the
+            // release stopped.
             let is_everywhere = match expected_everywhere {
                 Some(everywhere) => everywhere.contains(&json!(path)),
                 None => true,
             };
             let queries = ["", "?r=all", "?r=1"];
             for query in &queries[..2 + usize::from(is_everywhere)] {
-                // A node that has just started may miss an answer of another one.
+                // Retry on 503: just after startup, a peer may not respond in time.
                 let told = eventually("the item can be read", || {
                     let reply = http.get(&format!("/v1/tables/{path}{query}"));
                     match reply.status.as_u16() {
@@ -177,7 +180,7 @@ fn assert_as_stored(cluster: &Cluster, expected: &Value) {
     }
 }
 
-/// The digest of the only module that was uploaded.
+/// Returns the digest of the single uploaded module in a data directory.
 fn kept_module(data_dir: &Path) -> String {
     let modules = fs::read_dir(data_dir.join("modules")).expect("a folder");
     let paths: Vec<PathBuf> = modules.map(|entry| entry.expect("it").path()).collect();
@@ -186,15 +189,16 @@ fn kept_module(data_dir: &Path) -> String {
     digest.to_str().expect("text").to_owned()
 }
 
-/// What the release had told of an item: its path, and the context of that read.
+/// Returns an item's URL path and the causal context that the old release returned for it.
 fn stored<'e>(expected: &'e Value, item: &str) -> (String, &'e str) {
     let context = expected["items"][item]["context"].as_str();
     (format!("/v1/tables/{item}"), context.expect("a context"))
 }
 
-/// A token covers what it covered when the release gave it away, and nothing since.
+/// Checks that an old release's context tokens supersede exactly the writes that they covered when
+/// issued.
 fn tokens_still_count(cluster: &Cluster, expected: &Value) {
-    // Siblings, one of them a deletion.
+    // This item has siblings, including a tombstone.
     let (conflict, token) = stored(expected, "raw/items/k0");
     cluster.at(0).put_with(&conflict, "settled", token).is(204);
     assert_eq!(cluster.at(1).get(&conflict).is(200).text(), "settled");
@@ -221,7 +225,7 @@ fn tokens_still_count(cluster: &Cluster, expected: &Value) {
     assert_eq!(cluster.at(1).get(&event).is(200).text(), "again");
 }
 
-/// An operation changes the state that the release left, and nothing else of it.
+/// Checks that operations apply correctly to CRDT states written by the old release.
 fn operations_go_on(cluster: &Cluster, expected: &Value) {
     type Change = fn(&mut Value);
     let changes: [(&str, Value, Change); 4] = [
@@ -255,7 +259,7 @@ fn operations_go_on(cluster: &Cluster, expected: &Value) {
     }
 }
 
-/// Has the nodes, which only warned, ask for keys.
+/// Restarts the nodes with the access mode changed from `warn` to `enforce`.
 fn enforce_access(cluster: &Cluster) {
     for node in &cluster.nodes {
         assert!(node.stop().success(), "node {} ends well", node.name);
@@ -267,7 +271,8 @@ fn enforce_access(cluster: &Cluster) {
     cluster.nodes.iter().for_each(|node| node.wait_ready());
 }
 
-/// Whoever asked something is answered as then: `[key, method, path, status, code]`.
+/// Checks that the recorded requests get the same authorization results. Each is `[key, method,
+/// path, status, code]`.
 fn keys_allow_what_they_did(cluster: &Cluster, expected: &Value) {
     let asks = expected["asks"].as_array().expect("requests");
     for (turn, ask) in asks.iter().enumerate() {
@@ -281,7 +286,7 @@ fn keys_allow_what_they_did(cluster: &Cluster, expected: &Value) {
         let mut told = json!([reply.status.as_u16(), null]);
         match reply.status.as_u16() {
             200 => {}
-            // It may read the item, which was deleted since.
+            // A 404 also means that access was granted; this test has deleted the item.
             404 => told[0] = json!(200),
             _ => told[1] = json!(reply.problem().code),
         }
@@ -289,7 +294,7 @@ fn keys_allow_what_they_did(cluster: &Cluster, expected: &Value) {
     }
 }
 
-/// A write that is sent again with its key is the one that the release stored.
+/// Checks that retries of writes stored by the old release are deduplicated.
 fn repeats_are_known(cluster: &Cluster, expected: &Value) {
     for repeat in expected["repeats"].as_array().expect("requests") {
         let text = |name: &str| repeat[name].as_str().expect("text").to_owned();
@@ -354,7 +359,7 @@ fn reads_match(cluster: &Cluster, expected: &Value) {
         }
         let recorded = &read["answer"];
         for node in &cluster.nodes {
-            // Groups elect their leaders after the start.
+            // Retry while the Raft groups elect leaders after startup.
             let reply = eventually("the read is served", || {
                 let reply = node.http().send(request.clone());
                 if reply.status.is_server_error() { Err(reply.text()) } else { Ok(reply) }
@@ -374,7 +379,8 @@ fn reads_match(cluster: &Cluster, expected: &Value) {
     }
 }
 
-/// Removes the counts of `DescribeTable`, which each node refreshes in the background.
+/// Removes the item count and size estimates of `DescribeTable`, which each node refreshes in the
+/// background.
 fn remove_estimates(value: &mut Value) {
     match value {
         Value::Object(members) => {
@@ -386,7 +392,7 @@ fn remove_estimates(value: &mut Value) {
     }
 }
 
-/// Checks that the release's list cursors continue where they did.
+/// Checks that scan cursors issued by the old release resume at the same position.
 fn cursors_continue(cluster: &Cluster, expected: &Value) {
     for list in expected["pages"].as_array().expect("lists") {
         let (mut cursor, mut items) = (list["cursor"].clone(), Vec::new());

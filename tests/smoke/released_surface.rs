@@ -1,13 +1,12 @@
-//! What earlier releases offered is still offered.
+//! Checks that the public interface is backward compatible with earlier releases.
 //!
-//! Promises: every command of theirs takes every flag that it took, and every variable
-//! is heard; every route is there with its parameters and answers, as the node's own
-//! `/openapi.json` says; `/metrics` has every name; a config file with every key of
-//! the first one is taken, and its table is defined as it says. More than that is fine. Less is
-//! a break, unless [`MEANT`] has it with its reason.
+//! Every command, flag, environment variable and metric of those releases must still exist, and so
+//! must every route, parameter and response status in `/openapi.json`. A config file with every key
+//! of release 0.1 must load and define its table correctly. Additions are fine; a removal fails the
+//! test unless [`INTENTIONAL_REMOVALS`] lists it with a reason.
 //!
-//! The whole surface of the program under test is left in `surface.json` in the
-//! temporary folder of the build: what to keep of a release when it is made.
+//! The current interface is written to `surface.json` in cargo's temporary directory, to be
+//! archived with each release.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -18,10 +17,11 @@ use serde_json::{Value, json};
 
 use crate::common::{Cluster, Expect, Http, KINFOLD, Plan};
 
-/// What is gone on purpose, as [`offers`] words it, and why.
+/// Deliberately removed interface entries, in the format of [`surface_entries`], each with a
+/// reason.
 const MEANT: &[(&str, &str)] = &[];
 
-/// What the program says to `--help` after these words.
+/// Returns the `--help` output of a subcommand.
 fn help(words: &[&str]) -> String {
     let output =
         Command::new(KINFOLD).env_clear().args(words).arg("--help").output().expect("it runs");
@@ -29,8 +29,8 @@ fn help(words: &[&str]) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// The flags that a help text lists, by all their names: `-h, --help`,
-/// `--samples <DIR>  … [alias: --operations]`.
+/// Extracts the long flags and their aliases from help text, such as `--samples <DIR> … [alias:
+/// --operations]`.
 fn flags(help: &str) -> BTreeSet<&str> {
     let options = help.lines().map(str::trim_start);
     let options = options.filter(|line| line.starts_with('-'));
@@ -45,24 +45,24 @@ fn is_flag(word: &str) -> bool {
     word.starts_with("--")
 }
 
-/// The variables that it lists: `[env: KINFOLD_NAME=]`.
+/// Extracts the environment variables from help text, such as `[env: KINFOLD_NAME=]`.
 fn variables(help: &str) -> impl Iterator<Item = &str> {
     let after = help.split("[env: ").skip(1);
     after.filter_map(|text| Some(text.split_once('=')?.0))
 }
 
-/// The commands below this one.
+/// Extracts the subcommand names from help text.
 fn subcommands(help: &str) -> impl Iterator<Item = &str> {
     help.lines()
         .skip_while(|line| *line != "Commands:")
         .skip(1)
         .take_while(|line| !line.is_empty())
-        // What goes on from the line before stands further in.
+        // Continuation lines are indented further, so they yield an empty name.
         .filter_map(|line| line.strip_prefix("  ")?.split(' ').next())
         .filter(|name| !name.is_empty() && *name != "help")
 }
 
-/// Every command with its flags, and every variable.
+/// Returns the flags of every CLI command, and all environment variables.
 fn command_line() -> (Value, Value) {
     let (mut commands, mut heard) = (BTreeMap::new(), BTreeSet::new());
     let mut left = vec![String::new()];
@@ -76,7 +76,7 @@ fn command_line() -> (Value, Value) {
     (json!(commands), json!(heard))
 }
 
-/// Every route with its parameters and answers.
+/// Returns every OpenAPI route with its parameters and response statuses.
 fn routes(http: &Http) -> Value {
     let openapi = http.get("/openapi.json").is(200).document();
     let name = |parameter: &Value| {
@@ -106,7 +106,7 @@ fn routes(http: &Http) -> Value {
     json!(routes)
 }
 
-/// Every metric, as `# TYPE kinfold_requests counter` names it.
+/// Returns the metric names from the `# TYPE` lines of `/metrics`.
 fn metrics(http: &Http) -> Value {
     let text = http.get("/metrics").is(200).text();
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
@@ -114,7 +114,8 @@ fn metrics(http: &Http) -> Value {
     json!(names)
 }
 
-/// A surface, one line for each thing that somebody may rely on.
+/// Flattens an interface description into one entry per flag, parameter, status, metric and
+/// variable.
 fn offers(surface: &Value) -> BTreeSet<String> {
     let texts = |list: &Value| -> Vec<String> {
         let list = list.as_array().expect("a list").iter();

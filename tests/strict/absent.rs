@@ -1,12 +1,13 @@
-//! Nodes that are away for some seconds: others keep the log for them, so that a second one may go.
+//! Tests that a witness (log-only voter) replaces a node that has been down for a few seconds, so
+//! that a second failure is tolerated.
 
 use std::time::Duration;
 
 use super::leaders::count_up;
 use super::*;
 
-/// The API does not show when a witness has taken over, so this test has to sleep.
-/// `groups::tests::absent` checks the same in virtual time.
+/// The API does not show when a witness has taken over, so this test has to sleep. The Raft group
+/// unit tests check the same in virtual time.
 #[test]
 #[ignore = "long tier"]
 fn clients_go_on_when_a_second_of_five_nodes_dies() {
@@ -17,7 +18,7 @@ fn clients_go_on_when_a_second_of_five_nodes_dies() {
     count_up(&cluster, [0, 1], |wait| {
         cluster.nodes[4].kill9();
         wait();
-        // This is twice as long as it takes until others keep the logs of its partitions.
+        // Wait twice as long as it takes for witnesses to replace the dead node.
         std::thread::sleep(Duration::from_secs(15));
         cluster.nodes[3].kill9();
         wait();

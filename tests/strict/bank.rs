@@ -1,5 +1,5 @@
-//! A bank on real nodes: money moves between accounts while nodes die, and every picture of all
-//! accounts adds up.
+//! Bank test on real nodes: transactions transfer money while nodes are killed, and every snapshot
+//! of the accounts must have the same total.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
@@ -12,10 +12,10 @@ use crate::common::http::runtime;
 const ACCOUNTS: usize = 6;
 const EACH: i64 = 100;
 const TELLERS: usize = 4;
-/// How many moves and pictures go well between two events.
+/// Number of transfers that must commit between two faults.
 const BETWEEN: usize = 40;
 
-/// Sends everybody home, also when a test fails.
+/// Stops the worker threads when dropped, including on panic.
 struct Closing<'a>(&'a AtomicBool);
 
 impl Drop for Closing<'_> {
@@ -32,7 +32,7 @@ fn amount(item: &Item) -> Result<i64, ClientError> {
     item.values().next().expect("the account is there").json()
 }
 
-/// Moves a little money, and notes that in a journal.
+/// Transfers a small amount between two accounts and inserts a journal entry.
 async fn transfer(
     t: &mut Transaction,
     [from, to]: [usize; 2],
@@ -48,7 +48,7 @@ async fn transfer(
     Ok(())
 }
 
-/// All accounts, as they are at one moment; none if a node that was asked could not say.
+/// Sums all balances in a read-only transaction. Returns `None` if the request fails.
 fn picture(node: &Http) -> Option<i64> {
     let gets = (0..ACCOUNTS)
         .map(|number| json!({"get": {"table": "locks", "partition_key": account(number)}}));
@@ -88,7 +88,7 @@ fn money_moves_while_nodes_die_and_always_adds_up() {
                         let from = (number + teller) % ACCOUNTS;
                         let accounts = [from, (from + 1 + number % (ACCOUNTS - 1)) % ACCOUNTS];
                         let work = async |t: &mut Transaction| transfer(t, accounts, &name).await;
-                        // Others may be faster five times, and then nothing was done.
+                        // The transaction may abort without effect after five conflicts.
                         if runtime().block_on(client.transact(work)).is_ok() {
                             done.push(name);
                             moves.fetch_add(1, Ordering::Relaxed);

@@ -1,5 +1,5 @@
-//! `kinfold table copy`: a table becomes a strict one while its clients go on, and while a node is
-//! away for a time.
+//! Tests `kinfold table copy`, which converts an eventual table to a strict one, under traffic and
+//! with a node temporarily down.
 
 use std::collections::BTreeMap;
 use std::process::{Command, Output};
@@ -8,10 +8,9 @@ use std::thread;
 
 use super::*;
 
-/// How many keys a writer has for itself.
 const KEYS: u64 = 40;
 
-/// Runs a command on all nodes, and returns what it says.
+/// Runs a CLI command with all nodes as endpoints.
 fn kinfold(cluster: &Cluster, arguments: &[&str]) -> Output {
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::endpoint).collect();
     let mut command = Command::new(KINFOLD);
@@ -19,7 +18,7 @@ fn kinfold(cluster: &Cluster, arguments: &[&str]) -> Output {
     command.output().expect("it runs")
 }
 
-/// Copies a table, and returns the answer of a run that ends with this code.
+/// Runs `kinfold table copy` and asserts its exit code. Returns the JSON report and stderr.
 #[track_caller]
 fn copy(cluster: &Cluster, code: i32, from: &str, to: &str, more: &[&str]) -> (Value, String) {
     let arguments = ["table", "copy", from, to, "--consistency", "strict", "--json"];
@@ -29,10 +28,10 @@ fn copy(cluster: &Cluster, code: i32, from: &str, to: &str, more: &[&str]) -> (V
     (answer, String::from_utf8_lossy(&output.stderr).into_owned())
 }
 
-/// What a writer was told of an item: the least and the most that it may be.
+/// For each key, the lowest and highest value consistent with the writer's responses.
 type Bounds = BTreeMap<String, (u64, u64)>;
 
-/// Writes numbers, each greater than the one before, until the table has moved.
+/// Writes increasing numbers until the table rejects writes as `moved`.
 fn write(node: &Http, writer: u64, written: &AtomicU64) -> Bounds {
     let mut bounds = Bounds::new();
     for number in 1.. {
@@ -49,11 +48,12 @@ fn write(node: &Http, writer: u64, written: &AtomicU64) -> Bounds {
     unreachable!("the table moves")
 }
 
-/// Counts up until the table has moved. Returns how often that was done, at least and at most.
+/// Increments a counter until the table has moved. Returns the minimum and maximum number of
+/// applied increments.
 fn count(node: &Http, writer: u64) -> (u64, u64) {
     let path = format!("{}/operations", item("hits", "all"));
     let mut done = 0;
-    // Whether an attempt got an answer that does not say what became of it.
+    // True if an attempt at the current increment may have been applied.
     let mut is_open = false;
     loop {
         let name = format!("{writer}-{done}");
@@ -91,7 +91,8 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
         cluster.wait_seen(0, 2, false);
         cluster.wait_seen(1, 2, false);
         go_on();
-        // The node would take writes to the old table when it is back.
+        // Switching fails while a node is down, because that node could accept writes to the old
+        // table when it restarts.
         let (_, said) = copy(cluster, 5, "notes", "firm", &["--switch"]);
         assert!(said.contains("c is away"), "{said}");
         go_on();
@@ -104,7 +105,7 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
                 let output = kinfold(cluster, &arguments);
                 match output.status.code() {
                     Some(0) => Ok(()),
-                    // Others have not got all that was written without the node.
+                    // Retry until the writes made during the outage have reached all replicas.
                     Some(5) => Err(format!("{output:?}")),
                     _ => panic!("{output:?}"),
                 }
@@ -129,7 +130,7 @@ fn nothing_is_lost_while_a_table_becomes_strict_and_a_node_dies() {
     let sum = cluster.at(2).get(&item("sums", "all")).is(200).text();
     let sum: u64 = sum.parse().expect("a number");
     assert!((hits.0..=hits.1).contains(&sum), "{sum}, and {hits:?}");
-    // No node takes writes to the old table, also after it was away.
+    // Every node rejects writes to the old table, even after a restart.
     cluster.nodes[2].kill9();
     cluster.restart(2);
     for node in 0..3 {
@@ -159,7 +160,7 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     for value in ["one", "two"] {
         node.put(&path("papers", b"both"), value).is(204);
     }
-    // What two wrote at the same moment has to be settled first.
+    // Siblings must be resolved before the switch can succeed.
     let (answer, said) = copy(&cluster, 4, "papers", "files", &["--switch"]);
     let conflict = &answer["conflicts"][0];
     assert!(conflict["name"].as_str().expect("a name").ends_with("/both"), "{answer}");
@@ -186,7 +187,7 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     assert!(ends("files").is_some());
     assert_eq!(ends("files"), ends("papers"));
 
-    // The old table is there to be read, and says where writes go.
+    // The old table stays readable, and rejects writes with the name of the new table.
     let put =
         json!({"put": {"table": "papers", "partition_key": "a", "sort_key": "b", "value": 1}});
     let batch = json!({ "requests": [put] }).to_string();
@@ -202,7 +203,7 @@ fn items_go_over_as_they_are_and_conflicts_are_listed() {
     let (_, said) = copy(&cluster, 1, "papers", "files", &[]);
     assert!(said.contains("there is a table files with items"), "{said}");
 
-    // A data type goes on with its states.
+    // CRDT states are copied, so operations continue from them.
     let fig = |table: &str, operation: Value| node.operate(&item(table, "ann"), operation);
     fig("carts", json!({"add": "fig", "quantity": 2}));
     copy(&cluster, 0, "carts", "baskets", &["--switch"]);

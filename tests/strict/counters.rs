@@ -1,4 +1,4 @@
-//! The data type `counter`, and what an operation leaves behind that was refused: nothing.
+//! Tests the strict `counter` data type, and that rejected operations have no side effects.
 
 use kinfold::clock::Dice;
 use serde_json::{Value, json};
@@ -14,7 +14,7 @@ fn operate(node: &Http, path: &str, operation: &Value) -> Reply {
     node.post(&format!("{path}/operations"), operation.to_string())
 }
 
-/// Everything that a client can see of an item.
+/// Returns an item's client-visible state: status, metadata headers and value.
 fn seen(node: &Http, path: &str) -> (u16, Vec<Option<String>>, String) {
     let read = node.get(path);
     let fields = ["etag", "kinfold-version", "kinfold-expires", "content-type"];
@@ -84,7 +84,7 @@ fn a_refusal_is_told_in_words_and_again_when_it_is_sent_again() {
         (&json!("the counter is 0 and would become -1, but it may not go below 0"), &json!("no"))
     );
     refused.refused(409, "operation_refused");
-    // There is one again, and both get what they were told.
+    // After restocking, both retries still get their original responses.
     operate(node, &path, &json!({"add": 1})).is(200);
     buy("second").refused(409, "operation_refused");
     let again = buy("first").is(200);
@@ -105,7 +105,7 @@ fn a_module_for_strict_tables_is_refused_to_others() {
     changed.refused(422, "invalid_table");
     let shown = node.get("/v1/reconcilers/counter").is(200).document();
     assert_eq!((&shown["strict_only"], &shown["built_in"]), (&json!(true), &json!(true)));
-    // Nor does an upload bring it to a table that is there.
+    // A strict-only module also cannot replace a module that an eventual table uses.
     let module = include_bytes!("../../reconcilers/prebuilt/counter.wasm");
     let upload = Request::put("/v1/reconcilers/pn-counter", &module[..]);
     let upload = upload.content_type("application/wasm").expect("a type");

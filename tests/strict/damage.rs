@@ -1,4 +1,4 @@
-//! Rows of strict tables that rot on a node's disk.
+//! Tests the repair of corrupt strict-table rows on a node's disk.
 
 use rusqlite::Connection;
 
@@ -6,7 +6,7 @@ use super::*;
 
 const ITEMS: usize = 60;
 
-/// How many rows of strict items have no sound beginning.
+/// Counts the rows whose header has been zeroed.
 fn spoilt(disk: &Connection) -> i64 {
     let count = "SELECT count(*) FROM items WHERE substr(row, 1, 5) = zeroblob(5)";
     disk.query_row(count, [], |row| row.get(0)).expect("counts")
@@ -28,7 +28,8 @@ fn a_node_gets_back_the_rows_that_it_cannot_read() {
     assert!(node.stop().success());
     let file = node.data_dir().join("strict/items-00.db");
     let disk = Connection::open(&file).expect("opens");
-    // Not the row that has the table's name: no client reads it, so it is mended only in its turn.
+    // Spare the row that registers the table name: clients never read it, so only the background
+    // scan would repair it.
     let spoil = "UPDATE items SET row = zeroblob(length(row))
                  WHERE id % 2 = 0 AND instr(key, CAST('locks' AS BLOB)) = 0";
     let count = disk.execute(spoil, []).expect("writes");

@@ -1,4 +1,4 @@
-//! An index is added while clients write and the node that builds it dies.
+//! Tests adding a secondary index while clients write and the node that backfills it is killed.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ fn paint(node: &Http, number: usize, colour: &str) {
     node.send(json).is(204);
 }
 
-/// The items of all pages from this cursor on, until one is the last or has none.
+/// Collects items from a cursor onward, until a page is empty or has no next cursor.
 fn pages(node: &Http, path: &str, first: &str) -> Result<Vec<Value>, String> {
     let (mut all, mut cursor) = (Vec::new(), first.to_owned());
     loop {
@@ -43,7 +43,7 @@ fn an_index_and_a_history_miss_nothing_when_a_node_dies() {
     let begun = cluster.at(1).get(&history).is(200).document();
     (0..ITEMS).for_each(|number| paint(cluster.at(number % 3), number, "red"));
     run(&["--indexes", "by_colour=/colour"]);
-    // One of them builds the index.
+    // Kill each node in turn, so that the one running the backfill is hit.
     for dead in 0..3 {
         cluster.nodes[dead].kill9();
         let repainted = (dead..ITEMS).step_by(6);

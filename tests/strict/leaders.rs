@@ -1,17 +1,17 @@
-//! Nodes that lead groups go, and clients of the others go on: they see a pause, and no error.
+//! Tests Raft leader failover: clients of the other nodes see a delay but no errors.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
 use super::*;
 
-/// How many items: enough that each node leads some of them.
+/// Enough items that every node is the Raft leader for some of them.
 const ITEMS: usize = 12;
-/// How many writes go well between two events.
+/// Number of writes that must succeed between two faults.
 const BETWEEN: usize = 60;
 
-/// Counts up all items through two nodes, while `trouble` goes on; no answer may be an error, and no
-/// step may be missing or come twice.
+/// Increments items with conditional writes through two nodes while `inject_faults` runs. Panics if
+/// a request fails or an increment is lost or duplicated.
 pub(super) fn count_up(cluster: &Cluster, through: [usize; 2], trouble: impl FnOnce(&dyn Fn())) {
     let is_over = AtomicBool::new(false);
     let done = AtomicUsize::new(0);

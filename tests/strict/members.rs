@@ -1,4 +1,4 @@
-//! Strict tables while the cluster grows, and while a node loses its disk.
+//! Tests strict tables while nodes join, leave and lose their disks.
 
 use super::leaders::count_up;
 use super::*;
@@ -9,8 +9,8 @@ fn path(number: usize) -> String {
     format!("{}?timeout_ms=60000", item("locks", format!("i{number}")))
 }
 
-/// Waits until every group is fully replicated, then checks that `asked` serves all items while
-/// `node` is down.
+/// Waits until every Raft group is fully replicated, then checks that node `reader` serves all
+/// items while `node` is down.
 fn can_be_missed(cluster: &Cluster, node: usize, asked: usize, value: &str) {
     cluster.nodes.iter().for_each(wait_whole);
     cluster.nodes[node].kill9();
@@ -45,14 +45,14 @@ fn items_get_copies_on_nodes_that_join_and_on_a_new_disk() {
     assert_eq!(a.members(), ["a", "b", "c"]);
 }
 
-/// What an operator does in a day, with `kinfold cluster status` as the only sign that the next step may
-/// follow. Clients of the other nodes see no error, and lose nothing.
+/// Runs routine maintenance, using only the cluster status to decide when the next step is safe.
+/// Clients of the other nodes must see no errors and lose no writes.
 #[test]
 fn clients_notice_nothing_when_nodes_come_and_go() {
     let cluster = Cluster::prepare(4, Plan::default());
     let [a, b, c, d] = &cluster.nodes[..] else { unreachable!("four nodes") };
     for node in [a, b, c] {
-        // Strict tables would wait for a fourth seed.
+        // List only three seeds, because strict tables wait for all seeds before they bootstrap.
         node.configure(&cluster.seeds()[..3], "");
         node.start();
     }
@@ -71,21 +71,21 @@ fn clients_notice_nothing_when_nodes_come_and_go() {
         wait_whole(b);
     };
     count_up(&cluster, [0, 1], |wait| {
-        // A new release, or another setting.
+        // Restart a node, as for an upgrade or a config change.
         assert!(c.stop().success());
         wait();
         c.start();
         are_members(&["a", "b", "c"]);
-        // One more.
+        // Add a node.
         d.start();
         are_members(&["a", "b", "c", "d"]);
         wait();
-        // One less.
+        // Decommission a node.
         c.http().post("/v1/cluster/leave", "").is(202);
         are_members(&["a", "b", "d"]);
         assert!(c.stop().success());
         wait();
-        // One dies, and another one takes its place.
+        // Replace a dead node with a new one.
         d.kill9();
         wait();
         until("d is removed", || {

@@ -1,4 +1,4 @@
-//! Strict tables on real nodes: an item has one value, and everybody sees the same.
+//! Integration tests of strict (linearizable, Raft-replicated) tables on real nodes.
 
 mod absent;
 mod bank;
@@ -23,7 +23,7 @@ use crate::common::{
     Cluster, Expect, Http, KINFOLD, Node, Plan, Reply, Request, eventually, item, until,
 };
 
-/// The table of most tests, as a config file has it.
+/// Config of the strict table that most tests use.
 const LOCKS: &str = "[tables.locks]\nconsistency = \"strict\"\n";
 
 fn version(reply: &Reply) -> u64 {
@@ -35,8 +35,8 @@ fn tag(reply: &Reply) -> String {
     reply.header("etag").expect("a tag").to_owned()
 }
 
-/// Three nodes whose strict table has three copies from the beginning, since it is made when all of them
-/// are there: any node may die.
+/// Starts three nodes and then creates a strict table, so that it has three replicas from the start
+/// and tolerates one failure.
 fn with_copies() -> Cluster {
     let cluster = Cluster::start(3, Plan::default());
     let strict = r#"{"consistency":"strict"}"#;
@@ -45,7 +45,7 @@ fn with_copies() -> Cluster {
     cluster
 }
 
-/// Waits until this node says that strict tables lack nothing.
+/// Waits until a node reports that all strict tables are fully replicated.
 pub fn wait_whole(node: &Node) {
     until("strict tables lack nothing", || {
         let view = node.try_view().unwrap_or_default();
@@ -53,12 +53,13 @@ pub fn wait_whole(node: &Node) {
     });
 }
 
-/// A PUT with one more header.
+/// Builds a PUT request with one extra header.
 fn put(path: &str, value: &str, name: &'static str, said: &str) -> Request {
     with(Request::put(path, value.to_owned()), name, said)
 }
 
-/// Everything that one client may do with an item, sent to one node after the other.
+/// Creates, conditionally updates, deletes and recreates an item, sending each request to the next
+/// node.
 fn use_an_item(nodes: &[&Http], path: &str) {
     let mut turns = nodes.iter().cycle();
     let mut next = || *turns.next().expect("there is a node");
@@ -109,7 +110,7 @@ fn three_nodes_have_one_value_at_every_moment() {
     let made = cluster.at(0).put("/v1/tables/locks", r#"{"consistency":"strict"}"#);
     made.is(201);
     let nodes: Vec<&Http> = (0..3).map(|node| cluster.at(node)).collect();
-    // As many as it takes to have each node lead some of them.
+    // Use enough items that every node is the Raft leader for some of them.
     for number in 0..12 {
         use_an_item(&nodes, &item("locks", format!("k{number}")));
     }
@@ -122,7 +123,7 @@ fn three_nodes_have_one_value_at_every_moment() {
         let read = nodes[(number + 1) % 3].get(&path).is(200);
         assert_eq!((read.text(), version(&read)), (number.to_string(), last));
     }
-    // A stale read may be old, and becomes new.
+    // Stale reads may lag, but eventually return the latest value.
     until("every member has the last value", || {
         let stale = |node: &&Http| node.get(&format!("{path}?stale=true"));
         nodes.iter().all(|node| stale(node).text() == "29")

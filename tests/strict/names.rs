@@ -1,10 +1,10 @@
-//! A table's name belongs to one table, whoever asks for it at the same moment.
+//! Tests that concurrent requests to create a table with the same name create only one table.
 
 use std::thread;
 
 use super::*;
 
-/// Has all nodes make a table at the same moment, each with its own definition.
+/// Sends all three nodes a concurrent request to create the table, each with its own definition.
 fn race(cluster: &Cluster, table: &str, definitions: [&str; 3]) -> Vec<Reply> {
     let path = format!("/v1/tables/{table}");
     thread::scope(|scope| {
@@ -32,10 +32,11 @@ fn of_several_tables_of_one_name_one_is_made() {
     let cluster = with_copies();
     let strict = r#"{"consistency":"strict"}"#;
     for number in 0..4 {
-        // Processes of one application make the same table.
+        // With identical definitions, one request creates the table and the others succeed without
+        // a change.
         let same = race(&cluster, &format!("same{number}"), [strict; 3]);
         assert_eq!((count(&same, 201), count(&same, 200)), (1, 2), "{same:?}");
-        // Others want another one.
+        // With different definitions, exactly one request creates the table.
         let name = format!("other{number}");
         let replies = race(&cluster, &name, [strict, "{}", r#"{"n":2}"#]);
         assert_eq!(count(&replies, 201), 1, "{replies:?}");
@@ -47,7 +48,7 @@ fn of_several_tables_of_one_name_one_is_made() {
             assert_eq!(is_strict, made == Some(0), "{replies:?}, {shown}");
         }
     }
-    // What decides about names is no table for people.
+    // The internal table that registers table names is not listed.
     let tables = cluster.at(0).get("/v1/tables").is(200).document();
     let tables = tables["tables"].as_array().expect("a list").len();
     assert_eq!(tables, 1 + 4 + 4);
@@ -69,7 +70,8 @@ fn a_name_is_free_again_after_its_table() {
     }
 }
 
-/// It founds a cluster of its own, as it must for a first start, and knows no name that is taken.
+/// A wiped first seed cannot distinguish its restart from a first start, so it bootstraps an empty
+/// cluster. It must not accept strict writes that conflict with the old cluster.
 #[test]
 fn a_first_seed_that_lost_its_disk_gives_no_name_away_again() {
     let cluster = Cluster::start(3, Plan::with(LOCKS));

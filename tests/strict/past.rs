@@ -1,4 +1,5 @@
-//! Data directories that are put back: their nodes have forgotten what they agreed to.
+//! Tests nodes restored from an old copy of their data directory, which have lost Raft votes and
+//! log entries that they acknowledged.
 
 use std::path::PathBuf;
 
@@ -18,7 +19,7 @@ fn write_all(node: &Node, value: &'static str) {
     }
 }
 
-/// Waits until the node gives this value for all items.
+/// Waits until the node returns `value` for every item.
 fn read_all(node: &Node, value: &str) {
     until("all items have their last value", || {
         (0..ITEMS).all(|number| {
@@ -46,7 +47,7 @@ fn an_older_copy_does_not_vote_a_write_away() {
     assert!(cluster.settle());
     assert!(b.stop().success());
     write_all(a, "second");
-    // Of the two that have it, one goes back in time, and the other one stands still.
+    // Of the two nodes that have the second write, roll one back and pause the other.
     c.kill9();
     copy(&snapshot, &c.data_dir());
     c.start();
@@ -68,7 +69,7 @@ fn an_older_copy_does_not_vote_a_write_away() {
 fn a_sole_member_that_is_put_back_gives_way_to_the_cluster_that_it_has_grown_into() {
     let cluster = Cluster::prepare(3, Plan::with(LOCKS));
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
-    // It knows nobody whom it could ask when it starts.
+    // The node is its own only seed, so it has no peer to consult at startup.
     a.configure(&[a.address()], LOCKS);
     a.start();
     a.wait_ready();

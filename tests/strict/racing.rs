@@ -1,4 +1,4 @@
-//! Many clients want the same item, and one of them gets it.
+//! Tests that exactly one of many concurrent conditional creates succeeds.
 
 use std::thread;
 
@@ -7,8 +7,7 @@ use super::*;
 const CLIENTS: usize = 50;
 const RACES: usize = 8;
 
-/// Sends the same request until a node says what became of it: to another node when one broke off,
-/// and again when nobody knows.
+/// Retries a request on successive nodes until one returns a definite result.
 fn insist(cluster: &Cluster, first: usize, request: &Request) -> Reply {
     for node in (0..3).cycle().skip(first).take(300) {
         if let Ok(reply) = cluster.at(node).try_send(request.clone())

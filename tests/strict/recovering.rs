@@ -1,10 +1,10 @@
-//! Two of three nodes are gone for good, and the last one goes on.
+//! Tests forced reconfiguration after two of three nodes are permanently lost.
 
 use super::*;
 
 const ITEMS: usize = 20;
 
-/// Runs `kinfold cluster recover` at this node, and returns what it says, and whether it did it.
+/// Runs `kinfold cluster recover` on a node. Returns whether it succeeded, and its output.
 fn recover(cluster: &Cluster, node: usize, lost: &str) -> (bool, String) {
     let mut command = std::process::Command::new(KINFOLD);
     command
@@ -20,7 +20,8 @@ fn path(number: usize) -> String {
     item("locks", format!("i{number}"))
 }
 
-/// The lost nodes are started again: by mistake as they were, and then with empty directories.
+/// Restarts the lost nodes: first with their old data, which must be rejected, then with empty
+/// directories.
 fn come_back(cluster: &Cluster) {
     let [a, b, c] = [0, 1, 2].map(|node| &cluster.nodes[node]);
     b.start();
@@ -34,7 +35,7 @@ fn come_back(cluster: &Cluster) {
     }
     assert_eq!(a.http().get(&path(1)).is(200).text(), "second");
 
-    // With empty directories they are new members, and get copies.
+    // Once wiped, the nodes join as new members and receive replicas.
     for node in [b, c] {
         node.kill9();
         node.forget();
@@ -62,7 +63,7 @@ fn the_last_node_goes_on_without_two_that_are_lost() {
         let stale = |it| a.http().get(&format!("{}?stale=true", path(it))).text();
         (0..ITEMS).all(|it| stale(it) == "first")
     });
-    // The last node misses a write of each item.
+    // The surviving node misses the latest write to each item.
     a.kill9();
     let lost: Vec<u64> = (0..ITEMS).map(|it| wrote(b.http(), it, "lost")).collect();
     b.kill9();
@@ -76,7 +77,7 @@ fn the_last_node_goes_on_without_two_that_are_lost() {
     });
     assert_eq!(a.http().get(&format!("{}?timeout_ms=500", path(0))).status, 503);
 
-    // What is wrong changes nothing.
+    // An invalid `--lost` list is rejected and changes nothing.
     for (lost, why) in [("a,b,c", "is up"), ("b", "c does not answer"), ("x", "no member")] {
         let (is_done, said) = recover(&cluster, 0, lost);
         assert!(!is_done && said.contains(why), "{lost}: {said}");

@@ -1,8 +1,8 @@
-//! What an operator sees when nodes with strict tables are missing.
+//! Tests the status output and metrics when replicas of strict tables are down.
 
 use super::*;
 
-/// What `kinfold cluster status` prints when it asks this node.
+/// Returns the output of `kinfold cluster status` for a node.
 fn status(cluster: &Cluster, node: usize) -> String {
     let mut command = std::process::Command::new(KINFOLD);
     command.args(["cluster", "status"]).env("KINFOLD_ENDPOINT", cluster.nodes[node].endpoint());
@@ -11,7 +11,7 @@ fn status(cluster: &Cluster, node: usize) -> String {
     String::from_utf8(output.stdout).expect("text")
 }
 
-/// How many groups this node misses a leader for, as Prometheus is told.
+/// Returns a node's metric for the number of Raft groups without a leader.
 fn without_leader(cluster: &Cluster, node: usize) -> u64 {
     let text = cluster.at(node).get("/metrics").is(200).text();
     let mut lines = text.lines();

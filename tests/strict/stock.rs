@@ -1,5 +1,5 @@
-//! A shop with ten pieces of everything and forty buyers at once, in each language: ten are sold, also
-//! while a node stands still and another one dies.
+//! Runs the stock example in each client language: 40 concurrent buyers compete for 10 units, and
+//! exactly 10 must be sold, even while nodes are paused or killed.
 
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -24,8 +24,8 @@ fn endpoints(cluster: &Cluster) -> String {
     endpoints.join(",")
 }
 
-/// Has `next` sell one kind of goods after the other. A node stands still during some of them, and
-/// another one is dead during the last ones.
+/// Calls `sell` for each product. One node is paused during some of the calls, and another is down
+/// during the last ones.
 fn sell_all(cluster: &Cluster, mut next: impl FnMut(&'static str) -> String) {
     for (number, goods) in GOODS.into_iter().enumerate() {
         match number {
@@ -39,7 +39,8 @@ fn sell_all(cluster: &Cluster, mut next: impl FnMut(&'static str) -> String) {
     cluster.restart(0);
 }
 
-/// Runs a program where `tried` finds what it needs: `check` in the client's folder installs that.
+/// Runs an example if `probe` succeeds, and reports a skip otherwise. Each client's `check` script
+/// installs the dependencies.
 fn run_if(cluster: &Cluster, tried: &mut Command, program: &mut Command) {
     match tried.output() {
         Ok(output) if output.status.success() => run(cluster, program),
@@ -47,7 +48,7 @@ fn run_if(cluster: &Cluster, tried: &mut Command, program: &mut Command) {
     }
 }
 
-/// Runs a program that prints a line for each kind of goods.
+/// Runs an example that prints one result line per product, and checks each line.
 fn run(cluster: &Cluster, program: &mut Command) {
     program
         .args(GOODS)

@@ -1,8 +1,8 @@
-//! Tables and modules that come, change and go while releases are mixed.
+//! Creates, updates and drops tables and uploads modules in a mixed-version cluster.
 //!
-//! Promises: a change that any node took is seen by every other one, whichever
-//! releases they are, before [`Catalog::change_at`] returns; a new table takes and
-//! gives values at every node; an uploaded module reaches and folds at every node.
+//! Checks that a change accepted by any node reaches all others, whatever their release, before
+//! [`ExpectedCatalog::change_tables_on`] returns; that a new table serves reads and writes on every
+//! node; and that every node merges with an uploaded module.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,30 +12,30 @@ use serde_json::{Value, json};
 
 use crate::common::{Cluster, Expect, eventually, item};
 
-/// A table that the config files name, and that is changed later: a node that reads
-/// its old file again must not undo that.
+/// A table defined in the config files and later changed through the API. Restarting with the old
+/// file must not revert the change.
 pub const TABLES: &str = "
 [tables.changing]
 max_siblings = 50
 ";
 const CHANGING: &str = "changing";
 
-/// A module that puts values end to end, unless they tell it otherwise.
+/// A test module that concatenates siblings by default.
 const MODULE: &str = "reconcilers/prebuilt/test/misbehave.wasm";
 
-/// Compiling and checking a module on every node takes a debug build a while.
+/// A long timeout, because a debug build is slow to compile and check a module on every node.
 const PATIENT: &str = "timeout_ms=60000";
 
-/// The tables that there have to be, each with what was said about it.
+/// The tables and modules that every node is expected to have.
 pub struct Catalog {
     tables: BTreeMap<String, Value>,
     changes: usize,
-    /// What was uploaded; each folds the table of its own name.
+    /// Names of the uploaded modules. Each is the reconciler of a table with the same name.
     modules: Vec<String>,
 }
 
 impl Catalog {
-    /// What the config files have defined.
+    /// Reads the initial tables, as defined by the config files, from the cluster.
     pub fn of(cluster: &Cluster) -> Self {
         let tables = cluster.at(0).get("/v1/tables").is(200).document();
         let tables = tables["tables"].as_array().expect("tables").iter();
@@ -54,7 +54,8 @@ impl Catalog {
         self.tables.insert(name.to_owned(), definition);
     }
 
-    /// Makes a table at this node, changes one, and deletes the one made before.
+    /// Through one node, creates a table, updates another and drops the previously created one.
+    /// Then checks all nodes.
     #[track_caller]
     pub fn change_at(&mut self, cluster: &Cluster, node: usize) {
         self.changes += 1;
@@ -81,7 +82,7 @@ impl Catalog {
         }
     }
 
-    /// Uploads a module at this node, and makes a table that it folds.
+    /// Uploads a module through one node and creates a table that uses it.
     #[track_caller]
     pub fn upload_at(&mut self, cluster: &Cluster, node: usize) {
         let name = format!("module-{}", self.modules.len());
@@ -98,7 +99,7 @@ impl Catalog {
         self.wait_folded(cluster);
     }
 
-    /// Waits until every node folds with every uploaded module.
+    /// Waits until every node merges with every uploaded module.
     #[track_caller]
     pub fn wait_folded(&self, cluster: &Cluster) {
         for (node, name) in
@@ -114,7 +115,7 @@ impl Catalog {
         }
     }
 
-    /// Waits until every node has the same tables, as they were defined.
+    /// Waits until every node has exactly the expected tables and definitions.
     #[track_caller]
     pub fn wait_seen(&self, cluster: &Cluster) {
         for node in &cluster.nodes {

@@ -1,9 +1,9 @@
-//! Clients that work while nodes are replaced under them, as ordinary ones do.
+//! The client workload that runs during a rolling upgrade.
 //!
-//! Promises: each client goes through all nodes in turn; a request that fails is sent
-//! once more, to another node, and an operation only where the answer says that
-//! nothing was stored; whoever reads looks for what it had been told before. What a
-//! second node does not cure is in the [`Record`] as wrong.
+//! Each client rotates through all nodes. A failed request is retried once on another node; a
+//! non-idempotent operation is only retried if it was definitely not stored. Reads are checked
+//! against the client's acknowledged writes. A request that also fails on retry is a violation in
+//! the [`ClientHistory`].
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Weak};
@@ -17,7 +17,7 @@ use serde_json::json;
 use super::record::{Record, Shape, Written};
 use crate::common::{Cluster, Http, Reply, Request, item, until};
 
-/// The tables that the clients use.
+/// Config of the tables that the workload uses.
 pub const TABLES: &str = "
 [tables.carts]
 reconciler = \"or-cart\"
@@ -34,23 +34,21 @@ reconciler = \"lww\"
 sort_keys = true
 ";
 
-/// How many client threads there are.
 pub const CLIENTS: usize = 3;
-/// How many values each of them adds to an item before it goes on to the next one.
+/// Number of values that each client adds to a shared item before moving to the next item.
 const VALUES_PER_ITEM: usize = 15;
-/// How many registers of each kind a client has.
+/// Number of private registers that each client has in each table.
 const REGISTERS: usize = 6;
-/// Between two turns: clients are there to meet every moment of a replacement, not
-/// to be fast.
+/// Delay between requests. The workload must cover every phase of a restart, but need not be fast.
 const PAUSE: Duration = Duration::from_millis(5);
 
-/// How far clients have come.
+/// Lets the upgrading thread wait for clients to make progress.
 pub struct Progress<'w> {
     served: &'w AtomicUsize,
 }
 
 impl Progress<'_> {
-    /// Waits until so many more requests were served.
+    /// Waits until the given number of additional requests has succeeded.
     #[track_caller]
     pub fn wait_for(&self, more: usize) {
         let enough = self.served.load(Ordering::Relaxed) + more;
@@ -58,11 +56,11 @@ impl Progress<'_> {
     }
 }
 
-/// Lets clients work while `disturb` runs. Returns what they were told.
+/// Runs the client workload until `upgrade` returns. Returns the clients' combined history.
 pub fn work_under(cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> Record {
     let served = AtomicUsize::new(0);
     thread::scope(|scope| {
-        // Clients end when this is gone, however that comes about.
+        // Clients stop when this `Arc` is dropped, including on panic.
         let shift = Arc::new(());
         let clients: Vec<_> = (0..CLIENTS)
             .map(|number| {
@@ -87,12 +85,12 @@ pub fn work_under(cluster: &Cluster, disturb: impl FnOnce(&Progress)) -> Record 
     })
 }
 
-/// What came of asking one node.
+/// The result of sending a request to one node.
 enum Heard {
     Served(Reply),
-    /// Nothing was stored, says the node, or there was none.
+    /// The request was definitely not applied: the node rejected it or was unreachable.
     Refused(String),
-    /// It may have been stored.
+    /// The request failed but may have been applied.
     Unclear(String),
 }
 
@@ -111,7 +109,7 @@ fn hear(answer: Result<Reply, ClientError>) -> Heard {
     }
 }
 
-/// Whether a request may be sent again when it may have been stored.
+/// Whether a request can safely be retried after an indeterminate result.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Twice {
     Harmless,
@@ -121,7 +119,7 @@ enum Twice {
 struct Client<'w> {
     number: usize,
     nodes: Vec<&'w Http>,
-    /// Whom to ask next.
+    /// Round-robin index of the node that gets the next request.
     at: usize,
     served: &'w AtomicUsize,
     record: Record,
@@ -140,7 +138,7 @@ impl Client<'_> {
 
     fn turn(&mut self, kind: usize, round: usize) {
         let value = format!("{}-{round}", self.number);
-        // Shared by all clients, more or less.
+        // Clients advance at similar rates, so they mostly write to the same shared item.
         let shared = format!("s{}", round / VALUES_PER_ITEM);
         let own = format!("{}-{}", self.number, round % REGISTERS);
         match kind {
@@ -169,7 +167,7 @@ impl Client<'_> {
         }
     }
 
-    /// Asks the next node, and where that fails the one after it.
+    /// Sends a request to the next node, and retries it once on the following node if that is safe.
     fn ask(&mut self, twice: Twice, request: Request) -> (Written, Option<Reply>) {
         let asked = format!("{request:?}");
         let mut why = Vec::new();
@@ -207,13 +205,13 @@ impl Client<'_> {
         self.record.added(cart, Shape::Cart, value, written);
     }
 
-    /// Writes without having read: next to what others write.
+    /// Writes without a causal context, so that the value is added alongside other clients' values.
     fn add(&mut self, item: &str, shape: Shape, value: String, body: String) {
         let (written, _) = self.ask(Twice::Harmless, Request::put(item, body));
         self.record.added(item, shape, value, written);
     }
 
-    /// Reads what others write too.
+    /// Reads a shared item and checks that it contains this client's acknowledged writes.
     fn look(&mut self, item: &str, shape: Shape) {
         let request = Request::get(shape.path(item, "r=quorum"));
         if let (_, Some(reply)) = self.ask(Twice::Harmless, request) {
@@ -221,8 +219,8 @@ impl Client<'_> {
         }
     }
 
-    /// Reads an item that is this client's own, and replaces what it has read, now and
-    /// then by nothing.
+    /// Reads and checks one of this client's private items, then overwrites or occasionally deletes
+    /// it.
     fn write(&mut self, item: &str, round: usize, value: String) {
         let shape = Shape::Siblings;
         let request = Request::get(shape.path(item, "r=quorum"));

@@ -1,7 +1,7 @@
-//! Lists and batches in a cluster that is being upgraded from 0.1.
+//! Tests scans and batches during an upgrade from 0.1.
 //!
-//! Promises: as long as a member does not know them, they are refused and the refusal
-//! names these members; from then on a list has what 0.1 stored, in order.
+//! While any member runs 0.1, they are rejected with an error that names those members. Afterwards,
+//! a scan returns the items that 0.1 stored, in order.
 
 use serde_json::{Value, json};
 
@@ -52,7 +52,8 @@ fn lists_and_batches_wait_for_the_last_member_of_0_1() {
             let refused = reply.refused(503, "not_ready");
             assert!(refused.contains(too_old), "{too_old:?} is not in {refused}");
         }
-        // They would store a PUT as it comes.
+        // Text tables are rejected too, because 0.1 nodes would store a PUT verbatim instead of
+        // applying it as an edit.
         let texts = json!({"reconciler": "text"}).to_string();
         let texts = cluster.at(index).put("/v1/tables/texts", texts);
         let refused = texts.refused(409, "nodes_too_old");

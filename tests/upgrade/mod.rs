@@ -1,11 +1,11 @@
-//! Rolling upgrades between releases, and back, while clients keep working.
+//! Tests rolling upgrades and downgrades under client traffic.
 //!
-//! [`rolling`] covers eventual tables and [`strict_rolling`] strict ones. [`many`] and [`strict`] check
-//! that new features stay unavailable until the last node is upgraded, and [`next_release`] rehearses
-//! a format change.
+//! [`rolling`] covers eventual tables and [`strict_rolling`] strict ones. [`scans_and_batches`] and
+//! [`strict`] check that new features stay unavailable until the last node is upgraded, and
+//! [`next_release`] simulates a format change.
 //!
-//! `tests/smoke/` checks the stored data and the API surface of earlier releases, which needs none of
-//! their programs.
+//! The smoke tests check the stored data and API surface of earlier releases, which needs none of
+//! their binaries.
 
 mod catalog;
 mod clients;

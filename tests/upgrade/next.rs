@@ -1,5 +1,5 @@
-//! The program of the next release, as `next_release.rs` plays it: this code with the
-//! feature `next-release`.
+//! Entry point of the simulated next release: the current code built with the `next-release`
+//! feature.
 
 use std::process::ExitCode;
 

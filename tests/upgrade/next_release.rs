@@ -1,11 +1,10 @@
-//! What the next release will do, done now: it brings a setting of tables and a field
-//! of versions that no release before it knows.
+//! Tests upgrading to a simulated next release, which adds a table setting and a sibling field that
+//! no earlier release knows.
 //!
-//! Promises: it starts on directories of the releases before, joins them, and goes
-//! back; the setting is refused, by name and with the nodes to upgrade, until the last
-//! of them is upgraded; then it holds on every node, and what is written says so after
-//! a restart, too; and from then on the programs before it refuse the directory with
-//! words that blame no disk.
+//! The new release must start on old data directories, join old nodes and allow a downgrade. The
+//! new setting is rejected, with the names of the outdated nodes, until all are upgraded. It then
+//! takes effect on every node, and the new field survives restarts. From then on, older binaries
+//! reject the data directory with a version error, not a corruption error.
 
 use serde_json::{Value, json};
 
@@ -17,7 +16,7 @@ use crate::common::{
     Cluster, Expect, Plan, Reply, Request, assert_untroubled, eventually, item, until,
 };
 
-/// The table whose definition changes.
+/// The table that receives the new setting.
 const TABLE: &str = "changing";
 
 fn define(cluster: &Cluster, node: usize) -> Reply {
@@ -26,7 +25,7 @@ fn define(cluster: &Cluster, node: usize) -> Reply {
     cluster.at(node).put(&path, definition.to_string())
 }
 
-/// What the versions of an item say in the field that is new.
+/// Returns the value of the new field in each sibling of an item.
 fn said(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
     let path = format!("{}?siblings=true", item(TABLE, key));
     let request = with(Request::get(path), "accept", "application/json");
@@ -35,7 +34,7 @@ fn said(cluster: &Cluster, node: usize, key: &str) -> Vec<Value> {
     siblings.map(|sibling| sibling["next_release"].clone()).collect()
 }
 
-/// A cluster of the release before gets a setting of the next one.
+/// Upgrades a cluster from `previous` to `next` and enables the new table setting.
 fn upgrade_and_use(before: &Release, next: &Release) {
     let cluster = Cluster::prepare(3, Plan::with(catalog::TABLES));
     for node in &cluster.nodes {
@@ -50,7 +49,7 @@ fn upgrade_and_use(before: &Release, next: &Release) {
         for words in ["\"next_release\"", too_old] {
             assert!(refused.contains(words), "{words:?} is not in {refused}");
         }
-        // Whatever else the node is asked, it does.
+        // Other requests still work in the mixed-version cluster.
         cluster.at(index).put(&item(TABLE, "mixed"), "value").is(204);
     }
     replace(&cluster, 2, next);
@@ -78,7 +77,7 @@ fn upgrade_and_use(before: &Release, next: &Release) {
     }
     assert_untroubled(&cluster);
 
-    // The way back is closed, and says why.
+    // A downgrade now fails with a version error.
     let node = &cluster.nodes[0];
     assert!(node.stop().success());
     before.takes(node);

@@ -1,27 +1,26 @@
-//! What clients were told, and whether it is true.
+//! Records the outcomes of client writes during an upgrade, and checks reads against them.
 //!
-//! Promises: an item is taken for a set of values. Those whose write was
-//! acknowledged have to be there; those whose write may have been stored may be
-//! there, or not; nothing else is. A register is a set in which each write takes the
-//! place of what its client had read. [`Record::judge`] looks at every item through
-//! every node, with one replica asked and with all.
+//! Each item is modeled as a set of values: acknowledged values must be present, indeterminate ones
+//! may be, and no others are allowed. A register is a set in which each write replaces the values
+//! that its client had read. [`ClientHistory::assert_consistent`] reads every item through every
+//! node, with `r=1` and `r=all`.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::common::http::values;
 use crate::common::{Cluster, Expect, Reply};
 
-/// How an item's table shows it.
+/// How an item's values are represented in a read response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Shape {
-    /// The keys of a JSON object, each with the quantity 1.
+    /// The values are the keys of a JSON object, each with quantity 1.
     Cart,
-    /// The values of the siblings.
+    /// Each value is a separate sibling.
     Siblings,
 }
 
 impl Shape {
-    /// What to ask for, further parameters included.
+    /// Returns the URL for reading an item in this format, with extra query parameters.
     pub fn path(self, item: &str, parameters: &str) -> String {
         match self {
             Shape::Cart => format!("{item}?{parameters}"),
@@ -29,7 +28,8 @@ impl Shape {
         }
     }
 
-    /// The values that an answer shows. A quantity other than 1 makes another value.
+    /// Extracts the values from a response. A cart entry whose quantity is not 1 yields a different
+    /// string, so that duplicates are detected.
     pub fn values(self, reply: &Reply) -> BTreeSet<String> {
         if reply.status == 404 {
             return BTreeSet::new();
@@ -51,13 +51,13 @@ impl Shape {
     }
 }
 
-/// What an item has to hold.
+/// The values that an item must or may contain.
 #[derive(Clone, Debug)]
 pub struct Contents {
     shape: Shape,
-    /// Written and acknowledged.
+    /// Values whose writes were acknowledged.
     certain: BTreeSet<String>,
-    /// Written, and nobody knows whether it was stored.
+    /// Values that may or may not be present, because a write's outcome is indeterminate.
     perhaps: BTreeSet<String>,
 }
 
@@ -66,7 +66,8 @@ impl Contents {
         Contents { shape, certain: BTreeSet::new(), perhaps: BTreeSet::new() }
     }
 
-    /// What is wrong with an item that shows these values.
+    /// Describes the missing and unexpected values in `actual`, or returns `None` if there are
+    /// none.
     fn fault(&self, shown: &BTreeSet<String>) -> Option<String> {
         let missing: Vec<_> = self.certain.difference(shown).collect();
         let known = &self.certain | &self.perhaps;
@@ -76,26 +77,26 @@ impl Contents {
     }
 }
 
-/// What became of a write.
+/// The outcome of a write as observed by the client.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Written {
     Acknowledged,
-    /// Acknowledged, when it was sent once more: it may be stored twice.
+    /// Acknowledged after an indeterminate first attempt, so the value may be stored twice.
     Repeated,
     Perhaps,
 }
 
-/// What clients were told in all.
+/// The expected item contents, request counts and violations that clients have recorded.
 #[derive(Default, Debug)]
 pub struct Record {
     items: BTreeMap<String, Contents>,
-    /// How many requests were served.
+    /// Number of requests that succeeded.
     pub served: usize,
-    /// How many of them by another node, after the first one had failed.
+    /// Number of requests that failed on one node and succeeded on the next.
     pub cured: usize,
-    /// Operations that were not sent again, because they may have been stored.
+    /// Errors of operations that were not retried because they may have been applied.
     pub unclear: Vec<String>,
-    /// What no client should ever have met.
+    /// Inconsistent reads, and requests that failed on both attempts.
     pub wrong: Vec<String>,
 }
 
@@ -105,7 +106,7 @@ impl Record {
         items.or_insert_with(|| Contents::new(shape))
     }
 
-    /// A value was added to an item that keeps what it has.
+    /// Records a write that adds a value to an item without removing any.
     pub fn added(&mut self, item: &str, shape: Shape, value: String, written: Written) {
         let contents = self.contents(item, shape);
         match written {
@@ -114,7 +115,7 @@ impl Record {
         };
     }
 
-    /// What an item held has given way to this value, or to nothing.
+    /// Records a write that replaces an item's values, or deletes them if `value` is `None`.
     pub fn replaced(&mut self, item: &str, value: Option<String>, written: Written) {
         let contents = self.contents(item, Shape::Siblings);
         if written == Written::Perhaps {
@@ -124,13 +125,14 @@ impl Record {
         }
         contents.certain.clear();
         if written == Written::Repeated {
-            // The first attempt may come to light when the second is long replaced.
+            // The first attempt may surface as a sibling long after the retry was overwritten.
             contents.perhaps.extend(value.clone());
         }
         contents.certain.extend(value);
     }
 
-    /// A read has shown an item. Where others write too, only what is missing tells.
+    /// Checks a read against the expected values. For a shared item, only missing values are
+    /// violations.
     pub fn read(&mut self, item: &str, shown: &BTreeSet<String>, is_shared: bool) {
         let Some(contents) = self.items.get(item) else {
             return;
@@ -145,7 +147,7 @@ impl Record {
         }
     }
 
-    /// Takes in what another client was told.
+    /// Merges another client's history into this one.
     pub fn extend(&mut self, other: Record) {
         for (item, contents) in other.items {
             let mine = self.contents(&item, contents.shape);
@@ -158,12 +160,13 @@ impl Record {
         self.wrong.extend(other.wrong);
     }
 
-    /// The paths of all items.
+    /// Returns the URL paths of all written items.
     pub fn items(&self) -> impl Iterator<Item = &str> {
         self.items.keys().map(String::as_str)
     }
 
-    /// Every node shows every item as it has to be, and as the others show it.
+    /// Asserts that no violation was recorded, and that all nodes return identical, expected values
+    /// for every item.
     #[track_caller]
     pub fn judge(&self, cluster: &Cluster) {
         assert!(self.wrong.is_empty(), "{}", self.wrong.join("\n"));

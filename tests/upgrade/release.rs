@@ -1,7 +1,8 @@
-//! The programs that a node can run: the one under test, earlier releases, and a rehearsal of the next.
+//! The binaries that a test node can run: the current build, earlier releases and a simulated next
+//! release.
 //!
 //! `KINFOLD_RELEASES` names the directory of earlier releases, which holds
-//! `COMMIT/kinfold-x86_64-linux.xz` for each. Without it, the tests that need one are skipped.
+//! `COMMIT/kinfold-x86_64-linux.xz` for each. If it is unset, tests that need one are skipped.
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -12,10 +13,10 @@ use crate::common::{KINFOLD, Node, remove_at_end, skipped};
 /// The version and commit of each earlier release.
 const EARLIER: [(&str, &str); 3] = [("0.1", "0eaefda"), ("0.2", "f472325"), ("0.3", "56fcb7c")];
 
-/// What a shell ends with when there is no such command.
+/// The shell's exit code for an unknown command.
 const COMMAND_NOT_FOUND: i32 = 127;
 
-/// A program, and what tests call it.
+/// A kinfold binary with a display name.
 #[derive(Clone, Debug)]
 pub struct Release {
     pub name: String,
@@ -23,12 +24,12 @@ pub struct Release {
 }
 
 impl Release {
-    /// The program under test.
+    /// Returns the current build.
     pub fn under_test() -> Self {
         Release { name: "the program under test".to_owned(), program: KINFOLD.into() }
     }
 
-    /// Returns the program of an earlier release. If it is unavailable, reports the current test as
+    /// Returns the binary of an earlier release. If it is unavailable, reports the current test as
     /// skipped and returns `None`.
     pub fn earlier(version: &str) -> Option<Self> {
         static UNPACKED: [OnceLock<Result<PathBuf, String>>; EARLIER.len()] =
@@ -40,8 +41,8 @@ impl Release {
         Some(Release { name: version.to_owned(), program: program.clone() })
     }
 
-    /// A build of this code with what the next release may bring: one more setting of
-    /// tables, one more field of versions, and a format version of its own.
+    /// Builds the current code as a simulated next release, with a new table setting, sibling field
+    /// and format version.
     pub fn next() -> Self {
         static NEXT: OnceLock<PathBuf> = OnceLock::new();
         Release {
@@ -50,14 +51,14 @@ impl Release {
         }
     }
 
-    /// Makes a node this release from its next start on.
+    /// Makes a node run this release from its next start.
     pub fn takes(&self, node: &Node) {
         node.set_program(&self.program);
     }
 }
 
-/// Builds the next release beside the program under test. `scripts/test-all --long` has done so
-/// before it starts the tests, so that nothing compiles while nodes run.
+/// Builds the simulated next release and returns its path. `scripts/test-all --long` prebuilds it,
+/// so that nothing compiles while nodes run.
 fn build_next() -> PathBuf {
     const NAME: &str = "kinfold-next-release";
     let built = Command::new(env!("CARGO"))
@@ -71,7 +72,7 @@ fn build_next() -> PathBuf {
     Path::new(KINFOLD).with_file_name(NAME)
 }
 
-/// Unpacks the program into a folder that goes with this process.
+/// Unpacks a release's binary into a directory that is removed when this process exits.
 fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
     let releases = std::env::var_os("KINFOLD_RELEASES")
         .ok_or("KINFOLD_RELEASES does not name a directory of earlier releases")?;
@@ -88,8 +89,8 @@ fn unpack(name: &str, commit: &str) -> Result<PathBuf, String> {
         .keep();
     remove_at_end(&folder);
     let program = folder.join("kinfold");
-    // The shell writes the file: a process that had it open for writing, or that
-    // was forked from one, would keep it from being run.
+    // Let a shell write the file. If this process or one of its forks had it open for writing,
+    // executing it would fail with `ETXTBSY`.
     let unpacked = Command::new("sh")
         .args(["-c", r#"xz -dc "$1" > "$2" && chmod +x "$2""#, "sh"])
         .args([&packed, &program])

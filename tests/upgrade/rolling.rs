@@ -1,11 +1,10 @@
-//! A cluster goes from one release to the next and back, and clients do not notice.
+//! Tests a rolling upgrade and downgrade of eventual tables under client traffic.
 //!
-//! Promises: nodes are replaced one after the other on their own data directories,
-//! each when the one before it serves, everybody sees everybody, no hint is held and
-//! no partition lacks a copy; clients read and write through all nodes all the while;
-//! in each mixture, tables are made, changed and deleted at a node of either release.
-//! In the end nothing that was acknowledged is missing, no request failed that another
-//! node did not serve, all nodes answer alike, and none of them has logged trouble.
+//! Nodes are restarted one at a time on their existing data, each once the cluster is healthy,
+//! fully replicated and has no hints. Clients read and write through all nodes throughout. In each
+//! mixed-version state, tables are created, updated and dropped through nodes of both releases. At
+//! the end, no acknowledged write may be missing, no request may have failed its retry, all nodes
+//! must agree, and no node may have logged an error.
 
 use super::catalog::{self, Catalog};
 use super::clients::{self, CLIENTS, Progress, work_under};
@@ -13,10 +12,11 @@ use super::release::Release;
 use crate::common::{Cluster, Plan, assert_untroubled};
 use crate::faults::heal;
 
-/// How many requests clients are served in each mixture at least.
+/// Minimum number of client requests that must succeed after each node is restarted.
 const SERVED: usize = 200;
 
-/// Replaces the program of a node, as the operator of a cluster would.
+/// Restarts a node with another release's binary, and waits until the cluster is healthy and has no
+/// hints.
 #[track_caller]
 pub fn replace(cluster: &Cluster, index: usize, by: &Release) {
     let node = &cluster.nodes[index];
@@ -27,7 +27,8 @@ pub fn replace(cluster: &Cluster, index: usize, by: &Release) {
     cluster.wait_no_hints();
 }
 
-/// Replaces all nodes in this order. In each mixture the catalog changes at both ends.
+/// Restarts all nodes with release `to` in the given order. In each mixed-version state, changes
+/// the catalog through a node of each release.
 #[track_caller]
 pub fn roll(
     cluster: &Cluster,
@@ -49,7 +50,7 @@ pub fn roll(
     }
 }
 
-/// Three nodes go from one release to another one and back.
+/// Upgrades a three-node cluster under traffic, downgrades it again and checks the result.
 #[track_caller]
 pub fn there_and_back(from: &Release, to: &Release) {
     let tables = [clients::TABLES, catalog::TABLES].concat();
@@ -76,7 +77,7 @@ pub fn there_and_back(from: &Release, to: &Release) {
         record.unclear.len(),
         record.unclear
     );
-    // What a client had under way when a node stopped may have been cut off.
+    // Each node shutdown may interrupt one in-flight request per client.
     let stops = 2 * cluster.nodes.len();
     assert!(record.unclear.len() <= CLIENTS * stops);
     heal::converge(&cluster, record.items());

@@ -1,14 +1,14 @@
-//! Strict tables in a cluster that is being upgraded from 0.2.
+//! Tests strict tables during an upgrade from 0.2.
 //!
-//! Promises: as long as a member does not know them, none is made, neither by a client nor by a
-//! config file, and the cluster stays as it was; from then on they are there, and the upgraded nodes
-//! use them; 0.2 then refuses the directories.
+//! While any member runs 0.2, neither a client nor a config file can create a strict table, and the
+//! cluster is unchanged. Once all are upgraded, strict tables work, and 0.2 rejects the data
+//! directories.
 
 use super::release::Release;
 use super::rolling::replace;
 use crate::common::{Cluster, Expect, Plan, assert_untroubled, eventually, item};
 
-/// The config files of upgraded nodes name a strict table.
+/// Config for upgraded nodes, which adds a strict table.
 const LOCKS: &str = "[tables.raw]\n\n[tables.locks]\nconsistency = \"strict\"\n";
 
 #[test]
@@ -53,7 +53,7 @@ fn strict_tables_wait_for_the_last_member_of_0_2() {
     }
     assert_untroubled(&cluster);
 
-    // From now on there is no way back, and trying it costs nothing.
+    // A downgrade now fails, without damaging the data directory.
     let node = &cluster.nodes[0];
     assert!(node.stop().success());
     node.configure(&cluster.seeds(), "[tables.raw]\n");

@@ -1,7 +1,8 @@
-//! Strict tables through a rolling upgrade from 0.3 and back.
+//! Tests strict tables during a rolling upgrade from 0.3 and a downgrade.
 //!
-//! In every mixture of releases, clients of all nodes run conditional writes, transactions, index
-//! queries and DynamoDB updates, and a node that lost its disk gets snapshots from the other release.
+//! In every mixed-version state, a client runs conditional writes, transactions, index queries and
+//! DynamoDB updates through all nodes. A wiped node also receives Raft snapshots from the other
+//! release.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread;
@@ -16,9 +17,9 @@ use crate::common::{
 };
 use crate::strict::wait_whole;
 
-/// How many rounds the client completes in each mixture: enough to use each node several times.
+/// Client rounds to complete after each node restart: enough to use every node several times.
 const ROUNDS: u64 = 9;
-/// Enough accounts that a transaction spans the groups of several leaders.
+/// Enough accounts that a transaction spans Raft groups with different leaders.
 const ACCOUNTS: u64 = 4;
 
 /// Sends a request to one node after another, starting at `first`, until its outcome is known.
@@ -54,7 +55,8 @@ fn create_tables(cluster: &Cluster) {
     cluster.nodes.iter().for_each(wait_whole);
 }
 
-/// Runs one round of requests, which checks that the previous round's writes took effect once.
+/// Runs one round of requests, and checks that the previous round's writes were applied exactly
+/// once.
 fn run_round(cluster: &Cluster, round: u64) {
     let send = |request| retry(cluster, round, request);
     let idempotent = |request, what| with(request, "idempotency-key", &format!("{what}-{round}"));
@@ -96,7 +98,7 @@ fn run_round(cluster: &Cluster, round: u64) {
     });
 }
 
-/// Replaces a node's disk, so that it needs a snapshot of every group.
+/// Wipes and restarts a node, so that it needs a snapshot from every Raft group.
 fn wipe(cluster: &Cluster, index: usize) {
     let node = &cluster.nodes[index];
     assert!(node.stop().success());
@@ -139,7 +141,7 @@ fn strict_tables_go_from_0_3_and_back_under_traffic() {
                 replace(&cluster, index, release);
                 cluster.nodes.iter().for_each(wait_whole);
                 if index == 2 {
-                    // Both of its peers still run the other release.
+                    // Both peers still run the other release, so the snapshots cross versions.
                     wipe(&cluster, index);
                 }
                 wait_for_rounds();

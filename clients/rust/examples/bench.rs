@@ -1,4 +1,4 @@
-//! What a get costs with this client and with bare hyper: see clients/bench.
+//! Compares the CPU time per GET of this client with that of plain hyper.
 
 use std::error::Error;
 
@@ -10,16 +10,16 @@ use kinfold_client::{CONNECT_TIMEOUT, Client, Table, Target};
 use tokio::task::JoinSet;
 
 const AT_ONCE: usize = 100;
-/// So many one after the other, for each of those at once.
+/// Number of sequential requests per concurrent task.
 const CALLS: usize = 200;
 const ROUNDS: usize = 7;
 const PATH: &str = "/v1/tables/profiles/items/cost";
-/// Linux counts processor time in hundredths of a second.
+/// Linux reports CPU time in ticks of 10 ms.
 const TICK_US: f64 = 10_000.0;
 
 type Outcome<T = ()> = Result<T, Box<dyn Error + Send + Sync>>;
 
-/// Microseconds of processor time that this process took so far.
+/// Returns this process's CPU time in microseconds.
 fn spent_us() -> Outcome<f64> {
     let stat = std::fs::read_to_string("/proc/self/stat")?;
     let (_, fields) = stat.rsplit_once(") ").ok_or("an odd line in /proc")?;
@@ -28,7 +28,7 @@ fn spent_us() -> Outcome<f64> {
     Ok(times?.iter().sum::<f64>() * TICK_US)
 }
 
-/// What one of those calls costs that these tasks make.
+/// Runs the tasks concurrently and returns the mean CPU time per request.
 async fn cost(
     calls: impl Iterator<Item = impl Future<Output = Outcome> + Send + 'static>,
 ) -> Outcome<f64> {
@@ -75,7 +75,7 @@ async fn main() -> Outcome {
             cost((0..AT_ONCE).map(|at| theirs(authorities[at % authorities.len()].to_owned())))
                 .await?;
         if turn > 0 {
-            // The first one makes the connections.
+            // Round 0 is a warm-up that opens the connections.
             println!("{ours} {theirs}");
         }
     }

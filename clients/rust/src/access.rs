@@ -1,4 +1,4 @@
-//! The key that a client sends, and the authorities that it trusts.
+//! Client credentials: the access key and the trusted certificate authorities.
 
 use std::path::Path;
 
@@ -7,8 +7,8 @@ use kinfold_net::Authorities;
 
 use crate::ClientError;
 
-/// The key that a client sends, and the authorities against which it checks nodes' certificates. By
-/// default there is no key, and the system's authorities are trusted.
+/// The access key to send and the certificate authorities to trust. The default has no key and uses
+/// the system's trust store.
 #[derive(Clone, Debug, Default)]
 pub struct Access {
     key: Option<HeaderValue>,
@@ -16,7 +16,8 @@ pub struct Access {
 }
 
 impl Access {
-    /// Sends this key, `kf_…`, with every request. Spaces and line ends around it are ignored.
+    /// Sends this access key (`kf_…`) as a bearer token with every request. Surrounding whitespace
+    /// is ignored.
     pub fn with_key(mut self, key: &str) -> Result<Self, ClientError> {
         let key = key.trim();
         if !key.starts_with("kf_") {
@@ -24,13 +25,13 @@ impl Access {
         }
         let value = HeaderValue::from_str(&format!("Bearer {key}"));
         let mut value = value.map_err(|_| ClientError::BadKey)?;
-        // This hides the key when headers are printed.
+        // Keep the key out of debug output.
         value.set_sensitive(true);
         self.key = Some(value);
         Ok(self)
     }
 
-    /// Trusts the authorities in this PEM file, and no others.
+    /// Trusts only the certificate authorities in this PEM file.
     pub fn with_authorities(mut self, file: &Path) -> Result<Self, ClientError> {
         let authorities = Authorities::of_file(file);
         self.authorities = Some(
@@ -40,7 +41,7 @@ impl Access {
         Ok(self)
     }
 
-    /// The value of `Authorization`, if there is a key.
+    /// Returns the value of the `Authorization` header, or `None` if no key is set.
     pub fn authorization(&self) -> Option<&HeaderValue> {
         self.key.as_ref()
     }

@@ -1,4 +1,5 @@
-//! Carries out a [`Delivery`]: sends requests, and repeats those that may be sent twice.
+//! Drives the [`RetryState`] state machine: sends the attempts, hedged requests and health probes
+//! that it asks for.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -16,12 +17,13 @@ use crate::{Client, ClientError, Reply, Request, wall};
 
 type Flight<'f> = Pin<Box<dyn Future<Output = Result<Reply, Loss>> + Send + 'f>>;
 
-/// The attempts of a call. Attempts that are still under way when the call ends are cancelled.
+/// The in-flight attempts of one call. Dropping this cancels them.
 #[derive(Default)]
 struct Flights<'f>(Vec<Option<Flight<'f>>>);
 
 impl Flights<'_> {
-    /// Waits until this time for the first attempt that gives a result.
+    /// Waits for an attempt to complete and returns its index and result, or `None` at the
+    /// deadline.
     async fn land(&mut self, until: Instant) -> Option<(usize, Result<Reply, Loss>)> {
         if self.0.iter().all(Option::is_none) {
             sleep_until(until).await;
@@ -42,32 +44,32 @@ impl Flights<'_> {
     }
 }
 
-/// The result of a delivery.
+/// Final result of a call after all its attempts.
 pub(crate) struct Delivered {
     pub answer: Result<Reply, ClientError>,
-    /// Whether an attempt of a write may have been stored, whatever the answer says.
+    /// Whether any attempt of a write may have been applied, even if `result` is an error.
     pub may_be_stored: bool,
 }
 
 impl Client {
-    /// Sends a request until its answer is final. The request is a read, or a write with an
-    /// `Idempotency-Key`: however often it arrives, it is done once.
+    /// Sends a request and retries transient failures. The request must be idempotent, such as a
+    /// read or a write with an `Idempotency-Key`.
     pub(crate) async fn send_until_final(&self, request: &Request) -> Result<Reply, ClientError> {
         self.deliver(request, true).await.answer
     }
 
-    /// Sends a write of one item under a new idempotency key, and repeats it until its answer is
-    /// final, as calls on tables do. The request has no such key yet.
+    /// Adds a new idempotency key to a single-item write and sends it with retries, like a typed
+    /// call. The request must not already have an idempotency key.
     pub async fn send_write(&self, request: Request) -> Result<Reply, ClientError> {
         let mut request = request.header(IDEMPOTENCY_KEY, &fresh_key())?;
         request.named = Named::Anew;
         self.send_until_final(&request).await
     }
 
-    /// Sends a request until its answer is final. `repeats` says whether it is also repeated when a
-    /// node is busy.
+    /// Sends a request with failover and hedging. If `retry_transient` is set, also retries after
+    /// 429, 502, 503 and 504 responses.
     pub(crate) async fn deliver(&self, request: &Request, repeats: bool) -> Delivered {
-        // A request that cannot be built is the caller's mistake, and no node's fault.
+        // Reject an invalid request up front, so that it does not count as an endpoint failure.
         if let Err(error) = self.build(request) {
             return Delivered { answer: Err(error), may_be_stored: false };
         }
@@ -118,7 +120,8 @@ impl Client {
         Delivered { answer, may_be_stored }
     }
 
-    /// Sends a request to one endpoint, once, and tells it which attempt this is.
+    /// Sends one attempt to one endpoint. If `attempts` is given, adds the attempt number and
+    /// first-sent time as headers.
     pub(crate) async fn send_to(
         &self,
         place: usize,
@@ -142,8 +145,8 @@ impl Client {
                     time.hear(place, &reply.headers, wall::moment);
                     Ok(reply)
                 }
-                // The connection was closed while it was idle, and the others may have been, too.
-                // This says nothing about the node.
+                // A pooled connection was closed while idle, and the others probably were too.
+                // Reconnect without marking the node as failed.
                 Err(Attempt::Stale(_)) => {
                     endpoint.forget();
                     continue;
@@ -158,16 +161,15 @@ impl Client {
     }
 }
 
-/// A random factor between a half and one, so that clients that were refused together do not come
-/// back together.
+/// Returns a random backoff factor between 0.5 and 1, so that clients do not retry in lockstep.
 fn jitter() -> f64 {
     0.5 + random() / 2.0
 }
 
-/// A random number between zero and one.
+/// Returns a random number between 0 and 1.
 pub(crate) fn random() -> f64 {
     let mut bytes = [0; 4];
-    // Without random bytes, clients that were refused together do come back together.
+    // Ignore errors: without entropy, retries merely lose their jitter.
     getrandom::fill(&mut bytes).ok();
     f64::from(u32::from_ne_bytes(bytes)) / f64::from(u32::MAX)
 }

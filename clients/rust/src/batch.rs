@@ -1,8 +1,8 @@
-//! Batches: many requests for items at once.
+//! Batch requests, which read or write many items in one call.
 //!
-//! Promises: every request has an answer, in the order of the requests; a request that fails for
-//! the moment is repeated, as calls on tables are (see [`MAX_TRIES`]), and a final failure is an
-//! answer, too. Each write has an `Idempotency-Key`, so that none is done twice.
+//! Guarantees: every request gets one result, in request order. Transient failures are retried (see
+//! [`MAX_TRIES`]), and a permanent failure is returned as that request's result. Each write has an
+//! idempotency key, so retries are deduplicated.
 
 use std::time::Duration;
 
@@ -18,26 +18,26 @@ use crate::headers::is_json;
 use crate::in_json::InJson;
 use crate::{Client, ClientError, Context, Item, Key, MAX_TRIES, Problem, Reply, Request};
 
-/// A request with its index and its text.
+/// A batch entry that has no final result yet: its index, the request and its JSON encoding.
 type Open<'a> = (usize, &'a Ask, String);
 
-/// How long to wait before failed requests are repeated: as long as nodes ask for.
+/// Delay before failed batch entries are retried. Matches the `Retry-After` that nodes send.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// The most requests that a node accepts at once.
+/// Maximum number of requests that a node accepts in one batch.
 const MAX_REQUESTS: usize = 1_000;
-/// About how many bytes of requests one batch has: nodes accept 16 MiB.
+/// Approximate maximum size of a batch, well below the 16 MiB that nodes accept.
 const MAX_BYTES: usize = 8 << 20;
 
-/// One request of a batch.
+/// One request in a batch or transaction.
 #[derive(Clone, Debug)]
 pub struct Ask {
     pub(crate) verb: &'static str,
     pub(crate) fields: Fields,
-    /// The same key and body again, for sending the request alone.
+    /// The unencoded key, kept with the body in case the request has to be sent individually.
     pub(crate) key: Key,
     body: Bytes,
-    /// A deletion with an empty context. It changes nothing, so no node is asked.
+    /// Set for a delete with an empty causal context, which has no effect and is not sent.
     is_idle: bool,
 }
 
@@ -61,19 +61,19 @@ pub(crate) struct Fields {
     pub(crate) idempotency_key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     expires: Option<String>,
-    /// In transactions: the tag that the item must have, and `*` if there must be none.
+    /// Transaction precondition: the ETag that the item must have.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_match: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) if_none_match: Option<&'static str>,
 }
 
-/// The answer to a request.
+/// The result of one request in a batch.
 #[derive(Clone, Debug)]
 pub enum Answer {
-    /// The item that a get found, or the result of an operation.
+    /// The item that a get read, or the item after an operation.
     Item(Item),
-    /// A put or a delete is done. The context covers it, for the next write.
+    /// A put or delete succeeded. Pass the causal context to the next write of the item.
     Written(Context),
     Failed(Problem),
 }
@@ -101,7 +101,7 @@ impl Ask {
         Self::new("get", table, key)
     }
 
-    /// Writes a value of this media type.
+    /// Writes a value with the given media type.
     pub fn put(
         table: impl Into<String>,
         key: impl Into<Key>,
@@ -112,8 +112,7 @@ impl Ask {
         let value = value.into();
         let text = std::str::from_utf8(&value).ok();
         let shown = text.and_then(|text| match is_json(media_type) {
-            // The JSON text is sent unchanged. This is only possible if there is nothing around it
-            // that would be lost.
+            // Embed JSON verbatim, unless it has surrounding whitespace, which would be lost.
             true => RawValue::from_string(text.to_owned())
                 .ok()
                 .filter(|json| json.get().len() == text.len()),
@@ -131,7 +130,7 @@ impl Ask {
         Self::new("delete", table, key)
     }
 
-    /// Applies an operation, which is JSON, to an item of a data type.
+    /// Applies a JSON operation to an item in a table with a data type.
     pub fn operate(
         table: impl Into<String>,
         key: impl Into<Key>,
@@ -145,21 +144,22 @@ impl Ask {
         Ok(ask)
     }
 
-    /// The write replaces the versions that this context has seen, and nothing else.
+    /// Sets the causal context. The write replaces exactly the versions that it covers.
     pub fn context(mut self, seen: &Context) -> Self {
         self.fields.context = (!seen.is_empty()).then(|| seen.as_str().to_owned());
-        // Without a context the node would delete versions that the caller has not seen.
+        // A delete without a context would remove versions that the caller has not seen, so skip
+        // it.
         self.is_idle = self.verb == "delete" && seen.is_empty();
         self
     }
 
-    /// Sets the idempotency key of the write, which is random otherwise.
+    /// Sets the write's idempotency key. The default is a random key.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.fields.idempotency_key = Some(key.into());
         self
     }
 
-    /// Sets when the written item ends: see [`Call::expires`](crate::Call::expires).
+    /// Sets the item's TTL or expiry time. See [`Call::expires`](crate::Call::expires).
     pub fn expires(mut self, end: impl Into<String>) -> Self {
         self.fields.expires = Some(end.into());
         self
@@ -172,9 +172,9 @@ impl Ask {
 }
 
 impl Client {
-    /// Sends any number of requests, each for another item, a thousand at a time. Some may be done
-    /// and others not: each has its own answer. An error means that a whole batch was refused, or
-    /// that no node answered; earlier batches may be done.
+    /// Sends any number of requests for distinct items, in batches of up to 1,000. Batches are not
+    /// atomic: each request has its own result. An error means that an entire batch was rejected or
+    /// that no node responded. Earlier batches may have been applied.
     pub async fn batch(&self, asks: &[Ask]) -> Result<Vec<Answer>, ClientError> {
         let idle = |ask: &Ask| ask.is_idle.then(|| Answer::Written(Context::default()));
         let mut answers: Vec<Option<Answer>> = asks.iter().map(idle).collect();
@@ -184,7 +184,7 @@ impl Client {
             let mut rest: Vec<&Open<'_>> = open.iter().collect();
             while let Some((at, ask, text)) = rest.first() {
                 if text.len() > MAX_BYTES {
-                    // A request as large as a whole batch is sent alone.
+                    // A request that exceeds the batch size limit is sent individually.
                     answers[*at] = Some(self.alone(ask).await?);
                     rest.remove(0);
                     continue;
@@ -229,7 +229,8 @@ impl Client {
         Ok(answers.into_iter().flatten().collect())
     }
 
-    /// The answers to a batch, or the node's reply if it refused the whole batch.
+    /// Sends one batch. Returns the per-request results, or the error response if the node rejected
+    /// the entire batch.
     async fn send_batch(
         &self,
         asked: &[&Open<'_>],
@@ -242,7 +243,7 @@ impl Client {
         let body = format!("{{\"requests\":[{}]}}", texts.join(","));
         let request = Request::post("/v1/batch", body).content_type("application/json")?;
         let reply = self.send_until_final(&request).await?;
-        // A batch that failed in part is answered by a problem that has the answers, too.
+        // A partly failed batch returns a `batch_incomplete` error that still contains all results.
         if !reply.status.is_success() && reply.problem().code != "batch_incomplete" {
             return Ok(Err(reply));
         }
@@ -256,7 +257,7 @@ impl Client {
         answers.collect::<Result<_, _>>().map(Ok)
     }
 
-    /// Sends a request alone, and returns its answer.
+    /// Sends one batch entry as an ordinary single-item request.
     async fn alone(&self, ask: &Ask) -> Result<Answer, ClientError> {
         let (fields, key) = (&ask.fields, ask.key.clone());
         let table = self.table(&fields.table);
@@ -291,8 +292,9 @@ impl Client {
         }
     }
 
-    /// If a node refused a batch because of a value that is too large for its table, returns the
-    /// answers for that value and for others that are as large. Nothing of the batch was done.
+    /// Handles a batch that was rejected, with nothing applied, because a value exceeds its table's
+    /// size limit. Sends that put and all puts at least as large individually and returns their
+    /// results. Returns an empty list if the rejection had another cause.
     async fn too_large(
         &self,
         refusal: &Reply,
@@ -309,8 +311,8 @@ impl Client {
             return Ok(Vec::new());
         };
         let is_in_its_table = |ask: &Ask| ask.fields.table == wrong.fields.table;
-        // A batch may have only one request for an item. If they were sent alone, each would be
-        // done.
+        // The batch may have been rejected for a duplicate key. Sending the duplicates individually
+        // would wrongly apply them.
         let of_item = |one: &&&Open<'_>| is_in_its_table(one.1) && one.1.key == wrong.key;
         if asked.iter().filter(of_item).count() > 1 {
             return Ok(Vec::new());
@@ -320,7 +322,8 @@ impl Client {
             return Ok(Vec::new());
         }
         let mut answers = vec![(*wrong_at, answer)];
-        // Otherwise each further value of at least this size would have the batch refused again.
+        // Handle all values of at least this size now, since each would get the batch rejected
+        // again.
         for (at, ask, text) in asked {
             let is_like = ask.verb == "put" && is_in_its_table(ask);
             if at != wrong_at && is_like && text.len() >= wrong_text.len() {
@@ -331,8 +334,8 @@ impl Client {
     }
 }
 
-/// The reason why a node refused a whole batch. The node counts requests from the beginning of the
-/// batch, and this converts the number so that it counts from the caller's first one.
+/// Rewrites the request index in a batch error from its position in the chunk to its position in
+/// the caller's list.
 fn counted(mut problem: Problem, asked: &[&Open<'_>]) -> Problem {
     let said = problem.detail.strip_prefix("request ");
     if let Some((at, why)) = said.and_then(|said| said.split_once(": "))
@@ -343,7 +346,8 @@ fn counted(mut problem: Problem, asked: &[&Open<'_>]) -> Problem {
     problem
 }
 
-/// How many requests fit into one batch, by their lengths in bytes.
+/// Returns how many leading requests fit into one batch, given their sizes in bytes. The result is
+/// at least 1.
 pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
     let mut bytes = 0;
     let lengths = lengths.into_iter().take(MAX_REQUESTS);
@@ -355,7 +359,7 @@ pub fn fitting(lengths: impl IntoIterator<Item = usize>) -> usize {
 }
 
 impl Ask {
-    /// Reads the answer to this request.
+    /// Parses this request's entry in a batch response.
     fn read(&self, answer: &RawValue) -> Result<Answer, ClientError> {
         let not_json = |source| ClientError::NotJson { source };
         let told: InJson = serde_json::from_str(answer.get()).map_err(not_json)?;

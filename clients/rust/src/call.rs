@@ -1,4 +1,4 @@
-//! A typed request that has not been sent yet: its options, and how its answer is read.
+//! Builder for typed requests, which are sent when awaited.
 
 use std::fmt::Display;
 use std::pin::Pin;
@@ -10,26 +10,27 @@ use crate::headers::{IDEMPOTENCY_KEY, PREFER};
 use crate::request::Named;
 use crate::{Client, ClientError, Context, Reply, Request};
 
-/// Up to this size of the written value, in bytes, a conditional write asks for the present item if
-/// it is refused: if it succeeds, the answer repeats the value.
+/// A conditional write of up to this size asks for the item in the response, which saves a read if
+/// the precondition fails. Larger writes do not, because a successful response would echo the
+/// value.
 const MAX_SHOWN: usize = 4096;
 
-/// A request that is sent when it is awaited, and again where that is safe (see
+/// A request that is sent when awaited and retried when that is safe (see
 /// [`MAX_TRIES`](crate::MAX_TRIES)).
 #[must_use = "it is sent when it is awaited"]
 pub struct Call<T> {
     client: Client,
     request: Result<Request, ClientError>,
-    /// The idempotency key of a write.
+    /// Idempotency key of a write. `None` for reads.
     once: Option<String>,
-    /// Whether that key was drawn for this call.
+    /// Whether the idempotency key was generated for this call rather than supplied by the caller.
     is_new: bool,
-    /// The result, if no node needs to be asked.
+    /// The result of a call that has no effect and need not be sent.
     known: Option<T>,
     read: fn(Reply) -> Result<T, ClientError>,
 }
 
-/// A random idempotency key.
+/// Generates a random 128-bit idempotency key.
 pub(crate) fn fresh_key() -> String {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes).expect("the system has entropy");
@@ -37,7 +38,7 @@ pub(crate) fn fresh_key() -> String {
 }
 
 impl<T> Call<T> {
-    /// `read` turns the answer into the result.
+    /// Creates a call. `parse_reply` converts the HTTP response to the typed result.
     pub(crate) fn new(
         client: &Client,
         request: Request,
@@ -54,32 +55,32 @@ impl<T> Call<T> {
         }
     }
 
-    /// The client and the request.
+    /// Splits the call into its client and raw request.
     pub(crate) fn into_parts(self) -> (Client, Result<Request, ClientError>) {
         (self.client, self.request)
     }
 
-    /// Adds a parameter of the HTTP API, such as `("r", 1)` or `("w", "all")`. The node refuses
-    /// unknown ones.
+    /// Adds a query parameter, such as `("r", 1)` or `("w", "all")`. Nodes reject unknown
+    /// parameters.
     pub fn parameter(mut self, name: &str, value: impl Display) -> Self {
         let value = value.to_string();
         self.request = self.request.map(|request| request.query(name, &value));
         self
     }
 
-    /// Adds a parameter whose value may be any bytes.
+    /// Adds a query parameter with a binary value.
     pub(crate) fn bytes(mut self, name: &str, value: &[u8]) -> Self {
         self.request = self.request.map(|request| request.query_bytes(name, value));
         self
     }
 
-    /// Sets when the written item ends: after a span like `30d`, at a time like
-    /// `2027-01-31T12:00:00Z`, or `never`. This overrides the table's setting.
+    /// Sets when the item expires: a TTL such as `30d`, a time such as `2027-01-31T12:00:00Z`, or
+    /// `never`. Overrides the table's default.
     pub fn expires(self, end: &str) -> Self {
         self.parameter("expires", end)
     }
 
-    /// Sets when the written item ends, if an end is given.
+    /// Sets the item's expiry if one is given.
     pub(crate) fn ending(self, end: Option<&str>) -> Self {
         match end {
             Some(end) => self.expires(end),
@@ -87,8 +88,8 @@ impl<T> Call<T> {
         }
     }
 
-    /// Sets the idempotency key of the write, which is random otherwise. With a key of its own, a
-    /// program can repeat after a restart what it may have sent before. Reads need none.
+    /// Sets the write's idempotency key. The default is a random key. With its own key, an
+    /// application can safely retry a write after a restart. Reads need no key.
     pub fn idempotency_key(mut self, key: impl Into<String>) -> Self {
         self.once = Some(key.into());
         self.is_new = false;
@@ -96,13 +97,14 @@ impl<T> Call<T> {
     }
 }
 
-/// Options of writes of whole values, and of deletions.
+/// Options for puts and deletes.
 impl Call<Context> {
-    /// The write replaces the versions that this context has seen, and nothing else. Without a
-    /// context, a `put` replaces nothing, and a `delete` deletes the present versions.
+    /// Sets the causal context. The write replaces exactly the versions that it covers. Without a
+    /// context, a `put` replaces nothing and a `delete` removes all current versions.
     pub fn context(mut self, seen: &Context) -> Self {
         match self.request {
-            // Without a token the node would delete versions that the caller has not seen.
+            // A delete without a context would remove versions that the caller has not seen, so
+            // skip it.
             Ok(request) if seen.is_empty() && request.method == Method::DELETE => {
                 self.known = Some(Context::default());
                 self.request = Ok(request);
@@ -113,14 +115,14 @@ impl Call<Context> {
         self
     }
 
-    /// The write is only done if the item still has this entity tag, which an [`Item`](crate::Item)
-    /// or the [`Context`] of an earlier write has; `*` is any item. Otherwise it fails with
-    /// [`PreconditionFailed`](crate::ErrorKind::PreconditionFailed). Only strict tables offer this.
+    /// Makes the write conditional on the item's ETag, taken from an [`Item`](crate::Item) or from
+    /// the [`Context`] of an earlier write. `*` matches any existing item. A mismatch fails with
+    /// [`PreconditionFailed`](crate::ErrorKind::PreconditionFailed). Strict tables only.
     pub fn if_match(self, tag: impl AsRef<str>) -> Self {
         self.only_if(IF_MATCH, tag.as_ref())
     }
 
-    /// The write is only done if there is no such item: see [`Call::if_match`].
+    /// Makes the write conditional on the item not existing. See [`Call::if_match`].
     pub fn if_absent(self) -> Self {
         self.only_if(IF_NONE_MATCH, "*")
     }
@@ -137,7 +139,7 @@ impl Call<Context> {
         self
     }
 
-    /// Sets the media type of the value, which readers get with it.
+    /// Sets the value's media type, which is returned to readers.
     pub fn content_type(mut self, media_type: &str) -> Self {
         self.request = self.request.and_then(|request| request.content_type(media_type));
         self

@@ -1,47 +1,45 @@
-//! Lists the items of a table that changed.
+//! Reads a table's change feed.
 
 use crate::in_json;
 use crate::path::segment;
 use crate::{Call, ClientError, Item, Key, Reply, Request, Table};
 
-/// The changes since a cursor.
+/// One page of a change feed.
 #[derive(Clone, Debug)]
 pub struct Changes {
     pub items: Vec<Change>,
-    /// The cursor to go on from, for [`Call::since`]. Store it once these changes have been
-    /// processed.
+    /// Cursor to resume from with [`Call::since`]. Persist it after processing these changes.
     pub cursor: String,
 }
 
-/// An item that changed, in its present state.
+/// A changed item, in its current state.
 #[derive(Clone, Debug)]
 pub struct Change {
     pub key: Key,
-    /// `Absent` when it was deleted.
+    /// The current item, or `Absent` if it was deleted.
     pub item: Item,
-    /// Whether it is gone because it expired.
+    /// Whether the item was removed because its TTL expired.
     pub expired: bool,
 }
 
 impl Table {
-    /// The items that changed. Without a cursor there are none, only the cursor for later changes;
-    /// `parameter("cursor", "start")` begins with the oldest change that is kept.
+    /// Reads the table's change feed. Without a cursor, returns no changes, only a cursor for
+    /// future ones. `parameter("cursor", "start")` starts at the oldest retained change.
     pub fn changes(&self) -> Call<Changes> {
         let path = format!("/v1/tables/{}/changes", segment(self.name.as_bytes()));
         Call::new(&self.client, Request::get(path), changes)
     }
 }
 
-/// Options for the beginning of the changes, and for waiting. `parameter("limit", 1000)` sets how
-/// many are returned.
+/// Change feed options. Use `parameter("limit", 1000)` to set the page size.
 impl Call<Changes> {
-    /// Goes on after this cursor.
+    /// Resumes the change feed after `cursor`.
     pub fn since(self, cursor: &str) -> Self {
         self.parameter("cursor", cursor)
     }
 
-    /// Waits for a change, for a span like `30s` up to a minute. The client's timeout must be
-    /// longer than that: see [`Client::with_access`](crate::Client::with_access).
+    /// Long-polls for a change, for a duration such as `30s` (at most one minute). The client's
+    /// timeout must be longer: see [`Client::with_access`](crate::Client::with_access).
     pub fn wait(self, span: &str) -> Self {
         self.parameter("wait", span)
     }

@@ -1,11 +1,14 @@
-//! Sends requests to nodes.
+//! The HTTP client: connection pooling, failover and timeouts.
 //!
-//! Promises: connections are kept and used again; a request goes to one endpoint at a time, and to
-//! the next one only when nothing of it was sent, so that no write is done twice unnoticed; every
-//! wait ends; a node's answer of any status is a [`Reply`], and only a missing answer is an error.
+//! Guarantees:
+//! - A raw write fails over to the next endpoint only if none of it was sent, so it is never
+//!   silently applied twice.
+//! - Every call has a timeout.
+//! - Any response from a node is returned as a [`Reply`], whatever its status. Only the lack of a
+//!   response is an error.
 //!
-//! Not promised: redirects, streaming (bodies are held whole, except those that come in lines:
-//! `lines.rs`) and an even spread of load: the client stays with an endpoint that answers.
+//! The client does not follow redirects, and buffers response bodies except in [`Client::lines`].
+//! It does not balance load: it stays with an endpoint that responds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -23,31 +26,30 @@ use crate::patience::Standing;
 use crate::ring::Ring;
 use crate::{Access, ClientError, Reply, Request};
 
-/// How long a request may take in all by default. This is more than a node waits for its replicas,
-/// so that the node's error arrives.
+/// Default request timeout. It is longer than a node's own replica timeout, so that the caller gets
+/// the node's error.
 pub const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long one endpoint may take to accept a connection before the next one is
-/// tried: a live machine takes milliseconds.
+/// Timeout for connecting to one endpoint before trying the next. A healthy host needs only
+/// milliseconds.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// How many idle connections to one endpoint are kept: as many as a load example has requests under
-/// way.
+/// Maximum number of pooled idle connections per endpoint, enough for the concurrency of the load
+/// examples.
 pub const MAX_IDLE_CONNECTIONS: usize = 256;
-/// How long to wait after an answer until its connection is free again: if a server refuses a body
-/// without reading it, that never happens.
+/// How long to wait after a response for the connection to become reusable. It never does if the
+/// server rejected the request without reading its body.
 pub const REUSE_PATIENCE: Duration = Duration::from_millis(20);
-/// The largest answer that is accepted, in bytes: a hundred siblings of a megabyte, in base64, and
-/// some more.
+/// Maximum response size in bytes: enough for a hundred 1 MB siblings in base64, with a margin.
 pub const MAX_REPLY_BYTES: usize = 256 << 20;
 
-/// The longest timeout, whatever the caller asks for: `Duration::MAX` stands for no hurry, and a
-/// few times this value can still be added to a clock.
+/// Upper bound on timeouts, so that deadline arithmetic cannot overflow if the caller passes
+/// `Duration::MAX`.
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3600);
 
 pub(crate) struct Inner {
     pub(crate) endpoints: Vec<Endpoint>,
-    /// The endpoint that answered last.
+    /// Index of the endpoint that responded most recently.
     preferred: AtomicUsize,
-    /// Whether the client has already looked for an endpoint that answers.
+    /// Whether the initial health probe of the endpoints has run.
     pub(crate) has_looked: AtomicBool,
     pub(crate) ring: Ring,
     pub(crate) standing: Standing,
@@ -56,30 +58,29 @@ pub(crate) struct Inner {
     access: Access,
 }
 
-/// A client of one or several nodes. Clones share their connections. Needs a
-/// tokio runtime.
+/// A client for one or more nodes. Clones share one connection pool. Requires a tokio runtime.
 #[derive(Clone)]
 pub struct Client {
     pub(crate) inner: Arc<Inner>,
 }
 
-/// How long an endpoint may take to answer whether it is alive.
+/// Timeout of the initial health probe, per endpoint.
 const LOOK: Duration = Duration::from_secs(2);
 
 impl Client {
-    /// A client of these endpoints: `http://host:port`, several of them separated by commas. An
-    /// endpoint may also be a proxy that speaks HTTPS and has the node under a path of its own.
+    /// Creates a client for a comma-separated list of endpoints such as `http://host:port`. An
+    /// endpoint may also be an HTTPS proxy with a path prefix.
     pub fn new(endpoints: &str) -> Result<Self, ClientError> {
         Self::with_timeout(endpoints, DEFAULT_TIMEOUT)
     }
 
-    /// A client whose requests end after `timeout`, connecting included, and after a year at most.
+    /// Creates a client with a request timeout, which includes connecting and is capped at one
+    /// year.
     pub fn with_timeout(endpoints: &str, timeout: Duration) -> Result<Self, ClientError> {
         Self::with_access(endpoints, timeout, &Access::default())
     }
 
-    /// A client with a timeout, for nodes that need keys, or whose certificates the system does not
-    /// trust.
+    /// Creates a client with a request timeout and an access key or custom certificate authorities.
     pub fn with_access(
         endpoints: &str,
         timeout: Duration,
@@ -104,28 +105,28 @@ impl Client {
         })
     }
 
-    /// Sends a GET.
+    /// Sends a raw GET request.
     pub async fn get(&self, path: &str) -> Result<Reply, ClientError> {
         self.send(Request::get(path)).await
     }
 
-    /// Sends a PUT.
+    /// Sends a raw PUT request.
     pub async fn put(&self, path: &str, body: impl Into<Bytes>) -> Result<Reply, ClientError> {
         self.send(Request::put(path, body)).await
     }
 
-    /// Sends a POST.
+    /// Sends a raw POST request.
     pub async fn post(&self, path: &str, body: impl Into<Bytes>) -> Result<Reply, ClientError> {
         self.send(Request::post(path, body)).await
     }
 
-    /// Sends a DELETE.
+    /// Sends a raw DELETE request.
     pub async fn delete(&self, path: &str) -> Result<Reply, ClientError> {
         self.send(Request::delete(path)).await
     }
 
-    /// Sends a request and reads the whole answer. If an endpoint is silent, a read is also sent to
-    /// another one; a write is sent once.
+    /// Sends a raw request and buffers the response. A slow read is hedged to another endpoint. A
+    /// write is sent only once.
     pub async fn send(&self, request: Request) -> Result<Reply, ClientError> {
         if request.is_read() {
             return self.deliver(&request, false).await.answer;
@@ -138,8 +139,8 @@ impl Client {
         answer
     }
 
-    /// If there are several endpoints, finds one that answers, once: a write that was sent to a
-    /// node that hangs cannot be sent to another one.
+    /// On first use, probes the endpoints to find a responsive one, because a raw write sent to a
+    /// hung node cannot be retried elsewhere.
     pub(crate) async fn look(&self) {
         let inner = &*self.inner;
         if inner.endpoints.len() < 2 || inner.has_looked.swap(true, Ordering::Relaxed) {
@@ -159,17 +160,18 @@ impl Client {
         }
     }
 
-    /// The index of the endpoint that answered last.
+    /// Returns the index of the endpoint that responded most recently.
     pub(crate) fn preferred(&self) -> usize {
         self.inner.preferred.load(Ordering::Relaxed)
     }
 
-    /// Notes that the endpoint at this index has answered.
+    /// Makes the given endpoint the first choice for later requests.
     pub(crate) fn prefer(&self, place: usize) {
         self.inner.preferred.store(place, Ordering::Relaxed);
     }
 
-    /// Sends a request to the first endpoint that accepts a connection. Also returns its index.
+    /// Sends a request to the first endpoint that accepts a connection. Returns that endpoint's
+    /// index and the result.
     async fn send_once(&self, request: &Request) -> (usize, Result<Reply, ClientError>) {
         let inner = &*self.inner;
         let (count, first) = (inner.endpoints.len(), self.preferred());
@@ -206,13 +208,13 @@ impl Client {
         (first, Err(self.unreachable(refusal)))
     }
 
-    /// The error when no endpoint accepted a connection.
+    /// Builds the error for when no endpoint accepted a connection.
     pub(crate) fn unreachable(&self, refusal: Option<std::io::Error>) -> ClientError {
         let endpoints = self.inner.endpoints.iter();
         let urls: Vec<&str> = endpoints.map(|endpoint| endpoint.url.as_str()).collect();
         let (endpoints, not_connected) = (urls.join(" or "), std::io::ErrorKind::NotConnected);
         match refusal.unwrap_or_else(|| not_connected.into()) {
-            // This kind of error comes from TLS.
+            // TLS failures are reported as `InvalidData`.
             source if source.kind() == std::io::ErrorKind::InvalidData => {
                 ClientError::Untrusted { endpoints, source }
             }
@@ -221,18 +223,18 @@ impl Client {
     }
 }
 
-/// Why an endpoint gave no answer.
+/// Reason why a request to one endpoint got no response.
 pub(crate) enum Attempt {
-    /// Nothing was sent, so the request may go to another endpoint.
+    /// No bytes were sent, so the request can safely go to another endpoint.
     NotSent(std::io::Error, Box<hyper::Request<Full<Bytes>>>),
-    /// A kept connection ended before any answer to this request: either it was closed earlier, or
-    /// the node has the request.
+    /// A pooled connection closed before any response arrived. The node may or may not have
+    /// received the request.
     Stale(ClientError),
     Failed(ClientError),
 }
 
-/// Whether the reply may come from a node. Every answer of a node has this header; without the
-/// check, any server that answers all requests with success would count as one.
+/// Returns false for a successful response without the request id header that every node sets. This
+/// detects unrelated servers that return success for any path.
 pub(crate) fn is_of_node(reply: &Reply) -> bool {
     !reply.status.is_success() || reply.headers.contains_key(REQUEST_ID)
 }
@@ -260,8 +262,8 @@ impl Client {
     }
 }
 
-/// Sends one request on one connection. If a kept connection turns out to be closed, a new one
-/// replaces it, as long as nothing was sent.
+/// Sends one request on a pooled or new connection. If a pooled connection turns out to be closed
+/// before anything is sent, tries another.
 pub(crate) async fn exchange(
     endpoint: &Endpoint,
     mut message: hyper::Request<Full<Bytes>>,
@@ -277,8 +279,8 @@ pub(crate) async fn exchange(
         let mut error = match sender.try_send_request(message).await {
             Ok(answer) => {
                 let reply = take_in(endpoint, answer).await.map_err(Attempt::Failed)?;
-                // The connection becomes free a moment after the end of the body, unless the answer
-                // came before the request was read.
+                // The connection becomes reusable shortly after the body ends, unless the server
+                // responded without reading the request.
                 if let Ok(Ok(())) = timeout(REUSE_PATIENCE, sender.ready()).await {
                     endpoint.give_back(sender);
                 }

@@ -1,9 +1,8 @@
-//! The cluster's time, which nodes give as the `Date` of their answers, and what a node is told of
-//! the attempts of a write.
+//! Estimates the cluster's time from `Date` response headers, and sets the retry headers of writes.
 //!
-//! Strict tables forget the outcome of a write by the time at which it was first sent, so every
-//! client has to go by the same clock. A time that is not certain is left out: a node then takes
-//! the time at which the write arrives.
+//! Strict tables expire deduplication records based on when a write was first sent, so all clients
+//! must use the cluster's clock. If the estimate is unreliable, the header is omitted and the node
+//! uses the arrival time.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -15,14 +14,14 @@ use tokio::time::Instant;
 
 use crate::headers::{ATTEMPT, SENT, WARNING};
 
-/// How far the clocks of this machine may drift apart before one of them must have been set, or
-/// stood still.
+/// If the wall clock and the monotonic clock diverge by this much, the wall clock was changed or
+/// the machine was suspended.
 const JUMP: Duration = Duration::from_secs(1);
-/// How long an endpoint gets no headers about attempts after it has said that it does not know
-/// them: nodes of 0.2 write such headers into their log.
+/// How long to omit the retry headers after an endpoint warns that it does not know them. Version
+/// 0.2 nodes log unknown headers.
 const OLD_FOR: Duration = Duration::from_secs(60);
 
-/// A moment on both clocks of this machine.
+/// A simultaneous reading of the local monotonic clock and wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct Moment {
     pub steady: Instant,
@@ -30,7 +29,7 @@ pub struct Moment {
 }
 
 impl Moment {
-    /// The time since an earlier moment; none if the clocks disagree about it.
+    /// Returns the time elapsed since `earlier`, or `None` if the two clocks disagree.
     fn since(self, earlier: Moment) -> Option<Duration> {
         let steady = self.steady.checked_duration_since(earlier.steady)?;
         let wall = earlier.wall + steady;
@@ -42,16 +41,16 @@ impl Moment {
     }
 }
 
-/// What the answers of an endpoint have said.
+/// The latest clock observation of one endpoint.
 #[derive(Clone, Default)]
 struct Heard {
-    /// The last date as text. It stays the same for a second.
+    /// The latest raw `Date` header, cached so that it is parsed only once per second.
     text: Option<HeaderValue>,
     date: Option<(SystemTime, Moment)>,
     old_until: Option<Instant>,
 }
 
-/// The clocks of a client's endpoints, which are identified by their index.
+/// Clock observations for all endpoints, by endpoint index.
 pub struct ClusterTime(Mutex<Vec<Heard>>);
 
 impl ClusterTime {
@@ -63,7 +62,7 @@ impl ClusterTime {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes what the headers of an answer say that has just arrived.
+    /// Records the `Date` and warning headers of a response that has just arrived.
     pub fn hear(&self, place: usize, headers: &HeaderMap, now: impl FnOnce() -> Moment) {
         let mut endpoints = self.endpoints();
         let heard = &mut endpoints[place];
@@ -81,30 +80,32 @@ impl ClusterTime {
         }
     }
 
-    /// Whether an endpoint has recently said that it does not know attempts.
+    /// Returns true if the endpoint recently warned that it does not support the retry headers.
     fn is_old(&self, place: usize) -> bool {
         let until = self.endpoints()[place].old_until;
         until.is_some_and(|until| Instant::now() < until)
     }
 
-    /// The cluster's time at this moment, if it is known.
+    /// Estimates the cluster's time at a local clock reading. Returns `None` if there is no
+    /// reliable observation.
     fn at(&self, moment: Moment, now: Moment) -> Option<SystemTime> {
         let endpoints = self.endpoints();
         let heard = endpoints.iter().filter_map(|heard| heard.date);
         let mut known: Vec<SystemTime> =
             heard.filter_map(|(said, when)| said.checked_add(now.since(when)?)).collect();
         known.sort_unstable();
-        // The clock of one node may be wrong. Of two, a time too late would be the worse mistake.
+        // Use the median, since one node's clock may be wrong. Round down, because a late estimate
+        // is more harmful than an early one.
         let time = *known.get(known.len().checked_sub(1)? / 2)?;
         time.checked_sub(now.steady.saturating_duration_since(moment.steady))
     }
 }
 
-/// How often a write was sent.
+/// Tracks the attempt number and first-sent time of one write.
 pub struct Attempts {
     count: AtomicU32,
     began: Moment,
-    /// When it was first sent, by the cluster's time. It stays the same once it is known.
+    /// Cluster time of the first attempt. Fixed once it is known.
     sent: OnceLock<HeaderValue>,
 }
 
@@ -113,7 +114,7 @@ impl Attempts {
         Attempts { count: AtomicU32::new(0), began, sent: OnceLock::new() }
     }
 
-    /// Adds the headers of the next attempt, which goes to this endpoint.
+    /// Counts an attempt and adds its retry headers, unless the endpoint does not support them.
     pub fn count(&self, time: &ClusterTime, place: usize, now: Moment, headers: &mut HeaderMap) {
         let number = self.count.fetch_add(1, Ordering::Relaxed) + 1;
         if time.is_old(place) {
@@ -130,15 +131,15 @@ impl Attempts {
         }
     }
 
-    /// The last attempt found no connection.
+    /// Reverts the count for an attempt that failed to connect.
     pub fn was_not_sent(&self) {
         self.count.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// A time as a header; none outside of the years that one can hold.
+/// Formats a time as an HTTP date. Returns `None` if it is out of range.
 fn written(time: SystemTime) -> Option<HeaderValue> {
-    /// The seconds from 1970 to the year 9999.
+    /// Unix time of the start of the year 9999.
     const LAST: u64 = 253_370_764_800;
     let since = time.duration_since(SystemTime::UNIX_EPOCH).ok()?;
     let text = (since.as_secs() < LAST).then(|| httpdate::fmt_http_date(time))?;
@@ -201,7 +202,7 @@ mod tests {
         hear(&time, 0, &httpdate::fmt_http_date(begin.wall), later(begin, SECOND));
         let learnt = httpdate::fmt_http_date(begin.wall - SECOND);
         assert_eq!(said(&unknown, &time, later(begin, SECOND)).1, Some(learnt));
-        // One clock of this machine was set, or the other one stood still.
+        // Simulate a wall clock change or a suspend.
         for wall in [begin.wall + HOUR, begin.wall - HOUR] {
             let now = Moment { wall, ..later(begin, SECOND) };
             assert_eq!(said(&Attempts::new(now), &time, now).1, None);

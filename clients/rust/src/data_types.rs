@@ -1,7 +1,7 @@
-//! The built-in data types, each with a Rust type of its own.
+//! Typed wrappers for the built-in data types.
 //!
-//! Each call is one operation, which counts once however often it is sent, and returns the item's
-//! new view. A missing item counts as an empty one.
+//! Each mutating call is one operation that is deduplicated on retry and returns the item's new
+//! value. A missing item is treated as empty.
 
 use std::collections::BTreeMap;
 
@@ -11,48 +11,48 @@ use serde_json::{Map, Value, json};
 
 use crate::{Client, ClientError, Item, Key, Table};
 
-/// The contents of a cart.
+/// The contents of a shopping cart: quantity by product.
 pub type Quantities = BTreeMap<String, u64>;
 
-/// A table of the data type `or-cart`.
+/// A table of shopping carts (data type `or-cart`).
 #[derive(Clone)]
 pub struct Carts(pub Table);
 
-/// A table of the data type `pn-counter` or, in strict tables, `counter`.
+/// A table of counters (data type `pn-counter`, or `counter` in strict tables).
 #[derive(Clone)]
 pub struct Counters(pub Table);
 
-/// A table of the data type `or-set`.
+/// A table of observed-remove sets (data type `or-set`).
 #[derive(Clone)]
 pub struct Sets(pub Table);
 
-/// A table of the data type `lww-map`.
+/// A table of last-write-wins maps (data type `lww-map`).
 #[derive(Clone)]
 pub struct Maps(pub Table);
 
 impl Client {
-    /// A table with the reconciler `or-cart`.
+    /// Returns a typed handle to an `or-cart` table.
     pub fn carts(&self, table: impl Into<String>) -> Carts {
         Carts(self.table(table))
     }
 
-    /// A table with the reconciler `pn-counter`, or `counter` if it is a strict one.
+    /// Returns a typed handle to a `pn-counter` table, or a strict `counter` table.
     pub fn counters(&self, table: impl Into<String>) -> Counters {
         Counters(self.table(table))
     }
 
-    /// A table with the reconciler `or-set`.
+    /// Returns a typed handle to an `or-set` table.
     pub fn sets(&self, table: impl Into<String>) -> Sets {
         Sets(self.table(table))
     }
 
-    /// A table with the reconciler `lww-map`.
+    /// Returns a typed handle to an `lww-map` table.
     pub fn maps(&self, table: impl Into<String>) -> Maps {
         Maps(self.table(table))
     }
 }
 
-/// The view of an item, or the default if the item does not exist yet.
+/// Parses the item's JSON value, or returns the default if the item does not exist.
 fn view<T: DeserializeOwned + Default>(item: &Item) -> Result<T, ClientError> {
     match item.values().next() {
         Some(value) => value.json(),
@@ -74,7 +74,7 @@ impl Carts {
         view(&self.0.get(key).await?)
     }
 
-    /// Adds this many of a thing to a cart.
+    /// Adds a quantity of a product to a cart.
     pub async fn add(
         &self,
         key: impl Into<Key>,
@@ -84,7 +84,7 @@ impl Carts {
         operate(&self.0, key, json!({"add": thing, "quantity": quantity})).await
     }
 
-    /// Sets the quantity of a thing in a cart.
+    /// Sets the quantity of a product in a cart.
     pub async fn set(
         &self,
         key: impl Into<Key>,
@@ -94,7 +94,7 @@ impl Carts {
         operate(&self.0, key, json!({"set": thing, "quantity": quantity})).await
     }
 
-    /// Removes a thing from a cart.
+    /// Removes a product from a cart.
     pub async fn remove(
         &self,
         key: impl Into<Key>,
@@ -115,9 +115,8 @@ impl Counters {
         operate(&self.0, key, json!({"add": amount})).await
     }
 
-    /// Sets a counter, in strict tables only. With `min` it never goes below that from now on; what
-    /// would take it there fails with
-    /// [`ErrorKind::OperationRefused`](crate::ErrorKind::OperationRefused).
+    /// Sets a counter in a strict table. If `min` is given, later operations that would go below it
+    /// fail with [`ErrorKind::OperationRefused`](crate::ErrorKind::OperationRefused).
     pub async fn set(
         &self,
         key: impl Into<Key>,
@@ -141,7 +140,7 @@ impl Sets {
         view(&self.0.get(key).await?)
     }
 
-    /// Adds values.
+    /// Adds values to a set.
     pub async fn add<T: Serialize + DeserializeOwned>(
         &self,
         key: impl Into<Key>,
@@ -150,7 +149,7 @@ impl Sets {
         operate(&self.0, key, json!({"add_all": values})).await
     }
 
-    /// Removes values.
+    /// Removes values from a set.
     pub async fn remove<T: Serialize + DeserializeOwned>(
         &self,
         key: impl Into<Key>,
@@ -166,7 +165,7 @@ impl Maps {
         view(&self.0.get(key).await?)
     }
 
-    /// Sets some fields, all at once, and leaves the others unchanged.
+    /// Sets the given fields in one operation and leaves the others unchanged.
     pub async fn set(
         &self,
         key: impl Into<Key>,
@@ -175,7 +174,7 @@ impl Maps {
         operate(&self.0, key, json!({"set": fields})).await
     }
 
-    /// Removes fields.
+    /// Removes fields from a map.
     pub async fn unset(
         &self,
         key: impl Into<Key>,

@@ -1,8 +1,7 @@
-//! Decides which endpoint gets a request, and when it is repeated: the rules, without a clock or a
-//! socket.
+//! Retry, failover and hedging policy, as a state machine without I/O.
 //!
-//! Repeating is safe for every request here: it only reads, or each write in it has an
-//! `Idempotency-Key`. `docs/clients.md` has the rules, which are the same in every client.
+//! Every request handled here is safe to retry: it is a read, or each write in it has an
+//! `Idempotency-Key`. All kinfold clients follow the same rules, which `docs/clients.md` describes.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,72 +13,71 @@ use tokio::time::Instant;
 use crate::patience::{Kind, Standing};
 use crate::{ClientError, Reply};
 
-/// How often a request is sent at most, the first time included: more often than nodes are likely
-/// to fail at once, and not so often that it burdens a busy cluster. An attempt that no node
-/// accepted does not count, but a round in which all attempts ended so counts as one.
+/// Maximum number of attempts per request, including the first: more than the nodes that are likely
+/// to fail at once, but few enough not to burden an overloaded cluster. Failed connections do not
+/// count, except that a round in which every endpoint fails to connect counts as one attempt.
 pub const MAX_TRIES: usize = 5;
-/// A call ends after this many times the client's timeout.
+/// The overall deadline of a call, as a multiple of the client's timeout.
 pub(crate) const MAX_TIMEOUTS: u32 = 3;
-/// After how many busy answers the client assumes that the whole cluster is busy. Each
-/// further try then comes after a pause.
+/// Number of overload responses after which the client assumes that the entire cluster is
+/// overloaded and backs off before each retry.
 const BUSY_TWICE: usize = 2;
-/// The first pause, unless the answer asks for a longer one; each further pause is twice as long. A
-/// node that restarts takes a few of them.
+/// Initial retry backoff, added to any `Retry-After` delay. It doubles each time, so a few rounds
+/// cover a node restart.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
-/// The longest pause, whatever the answer asks for: a proxy may ask for an hour.
+/// Upper bound on a `Retry-After` delay, since a proxy may ask for an hour.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
-/// While a node holds an answer back because the request asked for that, the client checks this
-/// often whether the node is alive.
+/// Interval between health probes while waiting for a long poll or a slow write.
 pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How long the node may take to answer such a check.
+/// Timeout of a health probe.
 pub(crate) const LOOK_PATIENCE: Duration = Duration::from_millis(500);
-/// The same for a node that writes a single value: processes pause for less than this, and the
-/// caller waits.
+/// Health probe timeout during a single-item write. It is short because the caller is blocked, but
+/// longer than typical process pauses.
 pub(crate) const WRITE_LOOK_PATIENCE: Duration = Duration::from_millis(20);
 
-/// Whether the answer depends on the state that a write finds. Such an answer to an earlier attempt
-/// says nothing about a later one, which may find another state.
+/// Returns true if the status depends on the item's current state. Such a response to an earlier
+/// attempt does not predict the outcome of a later one.
 fn is_refusal(status: StatusCode) -> bool {
     matches!(status, StatusCode::NOT_FOUND | StatusCode::CONFLICT | StatusCode::PRECONDITION_FAILED)
 }
 
-/// Why an attempt got no answer.
+/// An attempt that got no response.
 pub(crate) struct Loss {
     pub error: ClientError,
     /// Whether the node may have received the request.
     pub was_sent: bool,
 }
 
-/// What to send.
+/// The kind of message that an attempt sends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum What {
     Request,
-    /// A check whether the node is alive.
+    /// A `/healthz` request that checks whether the node is alive.
     Look,
 }
 
-/// The next step.
+/// The I/O that the retry state machine asks its driver to perform next.
 pub(crate) struct Step {
-    /// Send this to the endpoint at this index.
+    /// The endpoint index and the kind of attempt to start, if any.
     pub send: Option<(usize, What)>,
-    /// Then wait until this time for any result.
+    /// Deadline for waiting on the in-flight attempts before asking for the next step.
     pub until: Instant,
 }
 
-/// The properties of a request that matter here.
+/// The properties of a request that affect retries and hedging.
 #[derive(Clone, Copy)]
 pub(crate) struct About {
     pub kind: Kind,
     pub is_write: bool,
-    /// Whether it is a write of a single item.
+    /// Whether the request writes a single item.
     pub is_of_item: bool,
-    /// The size of its body in bytes.
+    /// Size of the request body.
     pub body: usize,
-    /// How long the request lets a node hold the answer back.
+    /// The long-poll duration, or zero if the request is not a long poll.
     pub wait: Duration,
-    /// How long one endpoint may take.
+    /// Timeout per attempt.
     pub timeout: Duration,
-    /// Whether the request is repeated when a node answers that it is busy.
+    /// Whether to retry after 429, 502, 503 and 504 responses.
     pub repeats: bool,
 }
 
@@ -87,37 +85,36 @@ struct Attempt {
     place: usize,
     began: Instant,
     what: What,
-    /// Whether it has no result yet.
     is_open: bool,
-    /// Whether the node may have received it.
+    /// Whether the node may have received the request.
     was_sent: bool,
 }
 
-/// The delivery of one request, until its answer is final.
+/// Retry and hedging state of one call.
 pub(crate) struct Delivery<'s> {
     standing: &'s Standing,
     about: About,
     ends: Instant,
     attempts: Vec<Attempt>,
-    /// The latest attempt, while it has no result.
+    /// Index of the latest attempt, while it is in flight.
     watched: Option<usize>,
-    /// Whether its node was asked if it is alive, and has not answered yet.
+    /// Whether a health probe to the current attempt's node is outstanding.
     has_looked: bool,
-    /// When the next step is due, if no result comes before.
+    /// When the next step is due, unless a result arrives first.
     next: Instant,
-    /// The endpoints that this round has not tried yet.
+    /// Endpoints not yet tried in this round.
     left: VecDeque<usize>,
-    /// Whether an endpoint has accepted the request in this round. If none has, the round counts as
-    /// a try.
+    /// Whether any endpoint received the request in this round. If none did, the round counts as
+    /// one attempt.
     is_taken: bool,
     tries: usize,
     has_paid: bool,
     busy: usize,
     backoff: Duration,
-    /// Whether an attempt that has ended may have been stored.
+    /// Whether a completed attempt of a write may have been applied.
     may_be_stored: bool,
     answer: Option<Result<Reply, ClientError>>,
-    /// A random factor between a half and one.
+    /// Returns a random backoff factor between 0.5 and 1.
     jitter: fn() -> f64,
 }
 
@@ -144,8 +141,8 @@ impl<'s> Delivery<'s> {
         }
     }
 
-    /// The next step; none when the delivery has ended. `order` gives the endpoints for a new
-    /// round.
+    /// Returns the next step, or `None` once the deadline or the attempt limit is reached. `order`
+    /// supplies the endpoints for a new round.
     pub fn next(&mut self, now: Instant, order: impl FnOnce() -> Vec<usize>) -> Option<Step> {
         let mut send = None;
         if let Some(watched) = self.watched
@@ -176,14 +173,13 @@ impl<'s> Delivery<'s> {
         self.attempts.push(Attempt { place, began, what, is_open: true, was_sent: true });
     }
 
-    /// How long an answer may take before its absence is suspicious.
+    /// Returns how long to wait for an endpoint before probing it or hedging the request.
     fn patience(&self, place: usize) -> Duration {
         let About { kind, timeout, is_write, .. } = self.about;
         if self.standing.count() == 1 {
             return timeout;
         }
-        // Operations and batches cost more when they are sent twice, so the client waits longer
-        // than a moment.
+        // Data type operations and batches are expensive to execute twice, so wait longer for them.
         let may_add = is_write && matches!(kind, Kind::Operate | Kind::Many);
         if !self.about.wait.is_zero() || may_add {
             return LOOK_EVERY;
@@ -192,8 +188,8 @@ impl<'s> Delivery<'s> {
         usual.min(timeout)
     }
 
-    /// Called when an answer is overdue: waits longer, or goes on to another endpoint. Returns what
-    /// to send to find out whether the node is alive.
+    /// Handles an overdue response by waiting longer, probing the node or failing over. Returns the
+    /// health probe to send, if any.
     fn wonder(&mut self, watched: usize, now: Instant) -> Option<(usize, What)> {
         let Attempt { place, began, .. } = self.attempts[watched];
         let (waited, timeout) = (now - began, self.about.timeout);
@@ -202,9 +198,8 @@ impl<'s> Delivery<'s> {
             Kind::Write => WRITE_LOOK_PATIENCE,
             _ => LOOK_PATIENCE,
         };
-        // A read may be sent twice. A slow write would be carried out twice, and nodes only
-        // recognize that as one write once some other writes have followed; so the client waits for
-        // a node that is alive.
+        // Reads can be hedged freely. A hedged write would execute twice, and nodes collapse the
+        // duplicates only after later writes, so keep waiting as long as the node is alive.
         let may_live = !self.has_looked && !self.standing.hangs(place, began);
         if (waits || self.about.is_write) && waited < timeout && may_live {
             let patience = self.patience(place);
@@ -223,7 +218,7 @@ impl<'s> Delivery<'s> {
             false => began,
         };
         let hangs = self.standing.is_silent(place, since, now) || (self.has_looked && waits);
-        // A node that hangs has the request, and may still read it.
+        // A hung node has received the request and may still process it.
         self.is_taken = true;
         let may_try = self.tries < MAX_TRIES;
         if waited >= timeout || (hangs && may_try) {
@@ -237,8 +232,8 @@ impl<'s> Delivery<'s> {
         None
     }
 
-    /// Goes on to the next endpoint; after a pause if all were tried, or if the answer asks for
-    /// one.
+    /// Moves to the next endpoint. Backs off first if all endpoints have been tried or
+    /// `retry_after` is set.
     fn go_on(&mut self, now: Instant, said: Option<Duration>) {
         (self.watched, self.has_looked, self.next) = (None, false, now);
         if said.is_some() || self.left.is_empty() {
@@ -252,8 +247,8 @@ impl<'s> Delivery<'s> {
         }
     }
 
-    /// Takes the result of an attempt; attempts are counted from 0. Returns whether the result is
-    /// final.
+    /// Handles the result of an attempt, given by its zero-based index. Returns true if the result
+    /// is final.
     pub fn take(&mut self, attempt: usize, said: Result<Reply, Loss>, now: Instant) -> bool {
         self.attempts[attempt].is_open = false;
         let Attempt { place, began, what, .. } = self.attempts[attempt];
@@ -269,8 +264,8 @@ impl<'s> Delivery<'s> {
                 self.standing.failed(place, now);
                 let is_final = matches!(error, ClientError::NoNode { .. });
                 self.attempts[attempt].was_sent = was_sent;
-                // A node's answer is more important than another node's silence, and that more than
-                // one that was not reached.
+                // Keep the most informative result: a response, then a failure after sending, then
+                // a failure to connect.
                 let says_more = match &self.answer {
                     Some(Ok(_)) => false,
                     Some(Err(_)) => was_sent || !self.may_be_stored,
@@ -304,10 +299,10 @@ impl<'s> Delivery<'s> {
                     self.answer = Some(Ok(reply));
                     return true;
                 }
-                // A node that is starting says nothing about the others.
+                // A node that is starting up is no sign of cluster-wide overload.
                 self.busy += usize::from(reply.problem().code != "not_ready");
                 if is_newest {
-                    // Limits apply to all nodes together.
+                    // Rate limits are cluster-wide, so another endpoint would not help.
                     let is_common = reply.status == StatusCode::TOO_MANY_REQUESTS
                         || self.busy >= BUSY_TWICE
                         || self.left.is_empty();
@@ -319,7 +314,7 @@ impl<'s> Delivery<'s> {
         }
     }
 
-    /// Whether a write of one item was sent again after this attempt.
+    /// Returns true if the request is a single-item write that was retried after the given attempt.
     fn is_followed(&self, attempt: usize) -> bool {
         let mut later = self.attempts[attempt + 1..].iter();
         self.about.is_of_item && later.any(|one| one.was_sent && one.what == What::Request)
@@ -330,12 +325,13 @@ impl<'s> Delivery<'s> {
         attempts.any(|one| one.is_open && one.what == What::Request)
     }
 
-    /// Whether a write may have been stored, whatever its answer says.
+    /// Returns true if any attempt of a write may have been applied, regardless of the final
+    /// result.
     pub fn may_be_stored(&self) -> bool {
         self.may_be_stored || (self.about.is_write && self.is_any_open())
     }
 
-    /// The last answer, or the reason why there is none; none if the endpoints said nothing.
+    /// Returns the most informative response or error, or `None` if the call timed out without one.
     pub fn result(self) -> Option<Result<Reply, ClientError>> {
         let is_silence = self.is_any_open() && !self.may_be_stored;
         let is_unreached = matches!(self.answer, Some(Err(ClientError::Unreachable { .. })));
@@ -343,7 +339,7 @@ impl<'s> Delivery<'s> {
     }
 }
 
-/// Whether another answer may come in a moment, or from another node.
+/// Returns true if a retry, later or on another node, may succeed.
 fn is_passing(status: StatusCode) -> bool {
     matches!(
         status,
@@ -354,7 +350,7 @@ fn is_passing(status: StatusCode) -> bool {
     )
 }
 
-/// The pause that an answer asks for.
+/// Returns the response's `Retry-After` delay, capped at `MAX_RETRY_AFTER`, or zero if it has none.
 fn said_pause(reply: &Reply) -> Duration {
     let said = reply.header(RETRY_AFTER.as_str());
     let said = said.and_then(|seconds| seconds.parse().ok());

@@ -1,8 +1,7 @@
-//! An endpoint for requests: a node, or a proxy in front of some.
+//! An endpoint (a node or a proxy) and its connection pool.
 //!
-//! Promises: nothing is sent to an `https` endpoint before it has shown a certificate for its name
-//! that the system's authorities vouch for, or those that the client was given; connections are
-//! kept after an answer and used again.
+//! Guarantees: nothing is sent to an `https` endpoint until its certificate has been verified for
+//! its host name, with the system's or the configured certificate authorities.
 
 use std::io;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -18,40 +17,39 @@ use tokio::runtime::{self, Handle};
 
 use crate::{Access, CONNECT_TIMEOUT, ClientError, MAX_IDLE_CONNECTIONS, wall};
 
-/// A connection that can send requests.
+/// The sending half of an HTTP/1.1 connection.
 pub type Sender = SendRequest<Full<Bytes>>;
 
-/// An endpoint, and the connections to it.
+/// A node or proxy address with its pool of idle connections.
 pub struct Endpoint {
-    /// The URL as it was given, `http://host:port/prefix`.
+    /// The endpoint's URL, such as `http://host:port/prefix`.
     pub url: String,
     target: Target,
     host: HeaderValue,
-    /// The prefix of every path: empty, or a path that begins with a slash and does not end in one.
+    /// Prefix for all request paths: empty, or with a leading and no trailing slash.
     prefix: String,
-    /// Idle connections, with the latest at the end.
+    /// Idle connections, most recently used last.
     pub idle: Mutex<Vec<Kept>>,
 }
 
-/// An idle connection. Only the runtime that made it moves its bytes: that runtime may have ended,
-/// or belong to the process from which this one was forked.
+/// A pooled connection. It is reused only on the tokio runtime that drives its I/O, because another
+/// runtime may have shut down or belong to the parent of a forked process.
 pub struct Kept {
     pub sender: Sender,
     runtime: runtime::Id,
     since: SystemTime,
 }
 
-/// How long a connection is kept: nodes and the proxies before them close idle connections after a
-/// minute or so, and some just forget them. The time is measured by the system's clock, which also
-/// advances while a machine is frozen.
+/// Maximum idle time of a pooled connection. Nodes and proxies drop idle connections after about a
+/// minute, sometimes silently. Measured on the wall clock, which also advances while the machine is
+/// suspended.
 const KEPT_FOR: Duration = Duration::from_secs(30);
 
-/// The default ports of the schemes.
 const HTTP: u16 = 80;
 const HTTPS: u16 = 443;
 
-/// The addresses of these endpoints, in the form of [`Client::new`](crate::Client::new). This is
-/// for programs that speak HTTP to nodes themselves.
+/// Parses an endpoint list, in the format of [`Client::new`](crate::Client::new), into addresses
+/// for applications that open their own connections. Path prefixes are rejected.
 pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<Target>, ClientError> {
     let endpoints = endpoints.split(',').map(|text| {
         let endpoint = Endpoint::parse(text.trim(), access)?;
@@ -67,7 +65,7 @@ pub fn servers(endpoints: &str, access: &Access) -> Result<Vec<Target>, ClientEr
 }
 
 impl Endpoint {
-    /// Reads an endpoint: `host:port`, or a URL, whose port may be left out.
+    /// Parses `host:port`, or a URL with an optional port.
     pub fn parse(text: &str, access: &Access) -> Result<Self, ClientError> {
         let bad = |reason| ClientError::BadEndpoint { endpoint: text.to_owned(), reason };
         let (scheme, rest, default_port) = match text.split_once("://") {
@@ -86,8 +84,8 @@ impl Endpoint {
         }
         let no_address = || bad("it is not a host and a port");
         let uri: hyper::http::uri::Authority = authority.parse().map_err(|_| no_address())?;
-        // An invalid port must not count as a missing one: the request, with its key, would go to
-        // another server.
+        // Do not treat an invalid port as missing, or the request and its access key would go to
+        // the wrong server.
         let port = match authority.strip_prefix(uri.host()).unwrap_or_default() {
             "" => default_port,
             port => port.strip_prefix(':').and_then(|port| port.parse().ok()),
@@ -114,7 +112,7 @@ impl Endpoint {
         })
     }
 
-    /// Addresses a request to this endpoint.
+    /// Sets a request's `Host` header and path prefix for this endpoint.
     pub fn address<B>(
         &self,
         message: &mut hyper::Request<B>,
@@ -132,13 +130,13 @@ impl Endpoint {
         self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// An idle connection of this runtime, if one can still be used.
+    /// Takes a usable idle connection of the current runtime from the pool, if there is one.
     pub fn take_idle(&self) -> Option<Sender> {
         let here = Handle::current().id();
         let mut idle = self.idle();
         while let Some(place) = idle.iter().rposition(|kept| kept.runtime == here) {
             let Kept { sender, since, .. } = idle.remove(place);
-            // An error means that the clock was set back.
+            // `elapsed` fails if the wall clock was set back. Discard the connection in that case.
             let is_young = since.elapsed().is_ok_and(|age| age < KEPT_FOR);
             if is_young && sender.is_ready() {
                 return Some(sender);
@@ -147,11 +145,11 @@ impl Endpoint {
         None
     }
 
-    /// Keeps a connection for the next request.
+    /// Returns a connection to the pool, unless it is closed or the pool is full.
     pub fn give_back(&self, sender: Sender) {
         let mut idle = self.idle();
         if idle.len() >= MAX_IDLE_CONNECTIONS {
-            // Connections of runtimes that have ended are closed.
+            // Evict closed connections, such as those whose runtime has shut down.
             idle.retain(|kept| !kept.sender.is_closed());
         }
         if !sender.is_closed() && idle.len() < MAX_IDLE_CONNECTIONS {
@@ -159,19 +157,19 @@ impl Endpoint {
         }
     }
 
-    /// Closes all kept connections.
+    /// Closes all idle connections.
     pub fn forget(&self) {
         self.idle().clear();
     }
 
-    /// Makes a new connection.
+    /// Opens a new connection and spawns a task to drive it.
     pub async fn connect(&self) -> io::Result<Sender> {
         let stream = self.target.dial(CONNECT_TIMEOUT).await?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
         tokio::spawn(async move {
             if let Err(error) = connection.await {
-                // A request that waits on this connection gets an error of its own.
+                // Only log here: a request in flight on this connection gets its own error.
                 tracing::debug!(%error, "a connection ended");
             }
         });

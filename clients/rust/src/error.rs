@@ -1,10 +1,10 @@
-//! The errors of a client, with advice.
+//! Client error types.
 
 use std::time::Duration;
 
 use crate::{MAX_REPLY_BYTES, Problem};
 
-/// Why there is no answer, or no success.
+/// A configuration error, a transport failure or a request that a node rejected.
 #[derive(Debug, thiserror::Error)]
 pub enum ClientError {
     #[error("{endpoint:?} is no endpoint: {reason}; write it like http://127.0.0.1:8101")]
@@ -22,7 +22,7 @@ pub enum ClientError {
         "nothing answers at {endpoints} ({source}); start a node with `kinfold dev`, or name one that runs"
     )]
     Unreachable { endpoints: String, source: std::io::Error },
-    /// An endpoint answered, but without a certificate that can be trusted, so nothing was sent.
+    /// The endpoint's TLS certificate could not be verified, so nothing was sent.
     #[error(
         "no connection that can be trusted to {endpoints} ({source}); name the authority that made the node's certificate (--ca, KINFOLD_CA), or write http:// if the node has none"
     )]
@@ -42,40 +42,40 @@ pub enum ClientError {
         "the answer is not the JSON that was expected ({source}); is the endpoint a kinfold node of this version?"
     )]
     NotJson { source: serde_json::Error },
-    /// Another web server answered.
+    /// The response came from a server that is not a kinfold node.
     #[error(
         "{endpoint} answers, but not as a kinfold node does: is another program there, or a proxy that sends requests elsewhere?"
     )]
     NoNode { endpoint: String },
-    /// The node refused the request. Only typed calls fail with this; others return the [`Reply`].
+    /// The node rejected the request. Only typed calls return this error. Raw calls return the
+    /// [`Reply`].
     ///
     /// [`Reply`]: crate::Reply
     #[error("{0}")]
     Refused(Problem),
 }
 
-/// What a program can do about an error.
+/// Error categories that an application may want to handle.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// The item of a strict table is not what the write wanted, and nothing was changed.
-    /// [`Problem::context`] and [`Problem::item`] say what it is.
+    /// The precondition of a write to a strict table failed, and nothing was changed.
+    /// [`Problem::context`] and [`Problem::item`] return the item's current state.
     PreconditionFailed,
-    /// The item's present state forbids the operation, and nothing was changed.
+    /// The data type rejected the operation in the item's current state, and nothing was changed.
     OperationRefused,
-    /// The write was first sent too long ago for its outcome to be known, and nothing was done now.
-    /// Read the item.
+    /// The write was first sent too long ago to be deduplicated, so this attempt was not applied.
+    /// Read the item to learn whether an earlier attempt was.
     OutcomeForgotten,
-    /// No attempt of a write got an answer that says whether it was done. To find out, send the
-    /// same again with the same idempotency key: it is still one write. For a read, this only means
-    /// that there was no answer.
+    /// The write may or may not have been applied. To find out, retry with the same idempotency
+    /// key: the retry is deduplicated. For a read, this only means that there was no response.
     OutcomeUnknown,
-    /// Anything else.
+    /// Any other error.
     Other,
 }
 
 impl ClientError {
-    /// The kind of this error.
+    /// Returns the category of this error.
     pub fn kind(&self) -> ErrorKind {
         match self {
             ClientError::Refused(problem) => match &*problem.code {
@@ -92,7 +92,7 @@ impl ClientError {
         }
     }
 
-    /// Whether the same request may succeed later.
+    /// Returns true if the error is transient, so that a retry may succeed.
     pub fn is_unavailable(&self) -> bool {
         match self {
             ClientError::Unreachable { .. }

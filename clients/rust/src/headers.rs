@@ -1,33 +1,33 @@
-//! The headers that both nodes and clients use.
+//! HTTP header names shared by nodes and clients.
 
 use hyper::header::HeaderName;
 
-/// The context: the versions that the client has seen.
+/// The causal context, which identifies the item versions that the client has seen.
 pub const CONTEXT: HeaderName = HeaderName::from_static("kinfold-context");
-/// How many siblings the answer was made from.
+/// Number of siblings that the response was built from.
 pub const SIBLINGS: HeaderName = HeaderName::from_static("kinfold-siblings");
-/// The module that folded them: `name@sha256:…`.
+/// The module that merged the siblings, as `name@sha256:…`.
 pub const RECONCILER: HeaderName = HeaderName::from_static("kinfold-reconciler");
-/// Why the module did not fold them.
+/// Reason why the module failed to merge the siblings.
 pub const RECONCILE_ERROR: HeaderName = HeaderName::from_static("kinfold-reconcile-error");
-/// When the item ends, as a time; missing if it does not.
+/// The item's expiry time. Absent if the item has no TTL.
 pub const EXPIRES: HeaderName = HeaderName::from_static("kinfold-expires");
-/// A warning about a request that was carried out all the same.
+/// A warning about a request that was executed anyway.
 pub const WARNING: HeaderName = HeaderName::from_static("kinfold-warning");
-/// The client's key for a write: a repeated write with the same key counts once.
+/// Client-chosen id of a write. Retries with the same key are deduplicated.
 pub const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// The version of an item in a strict table: a whole number that rises with every change.
+/// Version of an item in a strict table: an integer that increases with every change.
 pub const VERSION: HeaderName = HeaderName::from_static("kinfold-version");
-/// Which attempt of a write this is, from 1.
+/// Attempt number of a write, starting at 1.
 pub const ATTEMPT: HeaderName = HeaderName::from_static("kinfold-attempt");
-/// When a write was first sent, by the time of the cluster's answers.
+/// Time of a write's first attempt, by the cluster's clock as estimated from `Date` headers.
 pub const SENT: HeaderName = HeaderName::from_static("kinfold-sent");
-/// What a client prefers in an answer (RFC 7240).
+/// The client's response preferences (RFC 7240).
 pub const PREFER: HeaderName = HeaderName::from_static("prefer");
-/// Identifies a request in logs. Every answer of a node has it.
+/// Identifies a request in logs. Nodes set it on every response.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
-/// Whether a media type says that the bytes are JSON (RFC 6839 for `+json`).
+/// Returns true for `application/json` and for media types with the `+json` suffix (RFC 6839).
 pub fn is_json(content_type: &str) -> bool {
     let essence = content_type.split(';').next().unwrap_or_default().trim();
     let ends_with = |end: &str| {

@@ -1,6 +1,6 @@
-//! Reads items as lists and batches write them in JSON.
+//! Parses the JSON representation of items in scan, change feed and batch responses.
 //!
-//! Promises: a JSON value keeps its original text, with all its digits.
+//! Guarantees: JSON values keep their original text, so numbers lose no precision.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -12,7 +12,7 @@ use serde_json::value::RawValue;
 use crate::headers::is_json;
 use crate::{ClientError, Context, Found, Item, Key, Reply, Sibling, Value};
 
-/// All fields of an item, of one of its siblings, or of the answer to a request.
+/// The JSON fields of an item, a sibling or a batch result.
 #[derive(Deserialize, Default)]
 #[serde(default)]
 pub(crate) struct InJson {
@@ -28,16 +28,16 @@ pub(crate) struct InJson {
     conflict: Option<Vec<InJson>>,
     context: Option<String>,
     pub etag: String,
-    /// Only in strict tables.
+    /// The item version. Strict tables only.
     version: Option<u64>,
     pub written_at: String,
     expires: Option<String>,
-    /// Only in changes: whether the item has expired.
+    /// Whether the item expired. Change feeds only.
     pub expired: bool,
     dot: String,
 }
 
-/// The items of a page, and its cursor.
+/// Parses a paginated response into its items and cursor.
 pub(crate) fn page<T, C: DeserializeOwned>(
     reply: &Reply,
     entry: impl Fn(InJson) -> Result<T, ClientError>,
@@ -55,7 +55,7 @@ pub(crate) fn page<T, C: DeserializeOwned>(
     Ok((items, cursor))
 }
 
-/// Reads `null` as a value, and not as a missing field.
+/// Deserializes JSON `null` as a present value rather than as a missing field.
 fn even_null<'de, D: Deserializer<'de>>(source: D) -> Result<Option<Box<RawValue>>, D::Error> {
     Deserialize::deserialize(source).map(Some)
 }

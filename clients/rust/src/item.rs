@@ -1,4 +1,4 @@
-//! Items, as a client reads them.
+//! Items, siblings and causal contexts, as returned by reads.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -11,10 +11,12 @@ use serde::{Deserialize, Deserializer};
 use crate::headers::{CONTEXT, EXPIRES, SIBLINGS, VERSION};
 use crate::{ClientError, Problem, Reply};
 
-/// The versions of an item that a client has seen: its next write replaces these, and nothing else.
-/// The token is opaque, and valid for this item only. The default context has seen nothing.
+/// A causal context: the versions of an item that a client has seen. A write with this context
+/// replaces exactly those versions. The token is opaque and valid only for this item. The default
+/// context covers no versions.
 ///
-/// In strict tables it also has the item's tag and version. These are not part of the token.
+/// For strict tables, the context also carries the item's ETag and version, which are not part of
+/// the token.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
     token: String,
@@ -23,24 +25,24 @@ pub struct Context {
 }
 
 impl Context {
-    /// The token, for storing or passing on.
+    /// Returns the opaque token, which can be stored or passed to another process.
     pub fn as_str(&self) -> &str {
         &self.token
     }
 
-    /// Whether the context has seen nothing.
+    /// Returns true if the context covers no versions.
     pub fn is_empty(&self) -> bool {
         self.token.is_empty()
     }
 
-    /// The item's entity tag, for [`Call::if_match`](crate::Call::if_match); empty if the answer
-    /// had none, as after a write to an eventual table.
+    /// Returns the item's ETag, for [`Call::if_match`](crate::Call::if_match). Empty if the
+    /// response had none, as after a write to an eventual table.
     pub fn etag(&self) -> &str {
         &self.etag
     }
 
-    /// The item's version, in strict tables. Every change has a greater one: send it along to
-    /// whatever a lock guards.
+    /// Returns the item's version in a strict table. It increases with every change, so it can
+    /// serve as a fencing token.
     pub fn version(&self) -> Option<u64> {
         self.version
     }
@@ -60,7 +62,7 @@ impl Context {
     }
 }
 
-/// Contexts are equal if they have seen the same.
+/// Compares only the tokens, not the ETags or versions.
 impl PartialEq for Context {
     fn eq(&self, other: &Self) -> bool {
         self.token == other.token
@@ -69,7 +71,7 @@ impl PartialEq for Context {
 
 impl Eq for Context {}
 
-/// Makes a context from a stored token.
+/// Creates a context from a stored token.
 impl From<String> for Context {
     fn from(token: String) -> Self {
         Context::new(token, String::new(), None)
@@ -80,7 +82,7 @@ impl From<String> for Context {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Item {
     pub found: Found,
-    /// When the item ends (RFC 3339), if it does.
+    /// The item's expiry time (RFC 3339), if it has one.
     pub expires: Option<String>,
     pub(crate) context: Context,
 }
@@ -90,8 +92,8 @@ pub struct Item {
 pub enum Found {
     /// A single value: there was no conflict, or the table's reconciler merged it.
     Value(Value),
-    /// Several versions that no reconciler merged. To settle the conflict, write the merged value
-    /// with this item's context.
+    /// Concurrent versions that no reconciler merged. To resolve the conflict, write the merged
+    /// value with this item's context.
     Siblings(Vec<Sibling>),
     /// The item does not exist, or was deleted.
     Absent,
@@ -104,34 +106,34 @@ pub struct Value {
     pub content_type: String,
 }
 
-/// One of several concurrent versions.
+/// One of several concurrent versions of an item.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Sibling {
-    /// None if this version is a deletion, while other clients wrote values.
+    /// `None` if this version is a tombstone that is concurrent with other writes.
     pub value: Option<Value>,
-    /// When it was written, by the clock of the node that coordinated the write (RFC 3339).
+    /// Write time (RFC 3339), by the clock of the coordinating node.
     pub written_at: String,
-    /// Identifies the version.
+    /// Unique id of the write that created this version.
     pub dot: String,
 }
 
 impl Item {
-    /// The context of this read.
+    /// Returns the causal context to pass to the next write of this item.
     pub fn context(&self) -> &Context {
         &self.context
     }
 
-    /// The entity tag, which changes with the item's state.
+    /// Returns the ETag, which changes whenever the item does.
     pub fn etag(&self) -> &str {
         self.context.etag()
     }
 
-    /// The version, in strict tables: see [`Context::version`].
+    /// Returns the item's version in a strict table. See [`Context::version`].
     pub fn version(&self) -> Option<u64> {
         self.context.version()
     }
 
-    /// All values: none, one, or those of the siblings.
+    /// Iterates over the item's value, or over the values of all its siblings.
     pub fn values(&self) -> impl Iterator<Item = &Value> {
         let (one, siblings) = match &self.found {
             Found::Value(value) => (Some(value), &[][..]),
@@ -142,8 +144,8 @@ impl Item {
         one.into_iter().chain(of_siblings)
     }
 
-    /// Reads the answer to a GET. In a table with sort keys, the answer for a partition key alone
-    /// is a page of a list.
+    /// Parses the response to a GET. Fails if it is a range query page, which happens when the
+    /// table has sort keys and none was given.
     pub(crate) fn read(reply: Reply) -> Result<Self, ClientError> {
         if reply.status == StatusCode::OK && reply.header(SIBLINGS.as_str()).is_none() {
             return Err(ClientError::Refused(Problem::bad_request(
@@ -154,7 +156,7 @@ impl Item {
         Item::of(reply)
     }
 
-    /// Reads the answer to a GET or to an operation.
+    /// Parses the response to a GET or to a data type operation.
     pub(crate) fn of(reply: Reply) -> Result<Self, ClientError> {
         let found = match reply.status {
             StatusCode::OK => Found::Value(Value {
@@ -172,13 +174,14 @@ impl Item {
     }
 }
 
-/// Whether the item does not exist; any other 404 means a mistake, such as a wrong table.
+/// Returns true if the response means that the item does not exist. Other 404s, such as an unknown
+/// table, are errors.
 pub(crate) fn is_absent(reply: &Reply) -> bool {
     reply.status == StatusCode::NOT_FOUND && reply.problem().code == "not_found"
 }
 
 impl Value {
-    /// Reads the value as JSON.
+    /// Parses the value as JSON.
     pub fn json<T: DeserializeOwned>(&self) -> Result<T, ClientError> {
         serde_json::from_slice(&self.bytes).map_err(|source| ClientError::NotJson { source })
     }
@@ -193,7 +196,7 @@ impl<'de> Deserialize<'de> for Sibling {
     fn deserialize<D: Deserializer<'de>>(source: D) -> Result<Self, D::Error> {
         #[derive(Deserialize)]
         struct Written {
-            /// In base64.
+            /// The value in base64, or `None` for a tombstone.
             value: Option<String>,
             content_type: String,
             written_at: String,

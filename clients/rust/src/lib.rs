@@ -1,11 +1,13 @@
-//! A client of kinfold nodes.
+//! Async Rust client for kinfold.
 //!
-//! Calls on items are typed: they begin with [`Client::table`]. For everything else there is
-//! [`Client::send`] with a [`Request`] and a [`Reply`]. In both cases a request goes to the next
-//! endpoint only when nothing of it was sent, and every wait ends. A call on a table is also
-//! repeated where that is safe: see [`MAX_TRIES`].
+//! Use [`Client::table`] for typed operations on items. For any other route, pass a raw [`Request`]
+//! to [`Client::send`] and get a [`Reply`]. Every call has a timeout.
 //!
-//! Nodes use [`headers`] and [`path`], too, so that both sides agree.
+//! The client pools connections, routes requests to a replica of the item, and hedges slow reads by
+//! also sending them to another endpoint. Typed writes carry an idempotency key and are retried
+//! (see [`MAX_TRIES`]). A raw write fails over to the next endpoint only if none of it was sent.
+//!
+//! The [`headers`] and [`path`] modules are shared with the server.
 
 mod access;
 mod again;
@@ -44,10 +46,10 @@ pub use data_types::{Carts, Counters, Maps, Quantities, Sets};
 pub use delivery::MAX_TRIES;
 pub use endpoint::servers;
 pub use error::{ClientError, ErrorKind};
-/// Methods, headers and statuses, for raw requests and replies.
+/// HTTP methods, headers and status codes, for raw requests and responses.
 pub use hyper::http;
 pub use item::{Context, Found, Item, Sibling, Value};
-/// The address for programs that connect to nodes themselves: see [`servers`].
+/// A node address, for applications that open their own connections. See [`servers`].
 pub use kinfold_net::Target;
 pub use list::{Entries, Entry, Page};
 pub use reply::{Problem, Reply};

@@ -1,8 +1,7 @@
-//! Reads answers line by line.
+//! Streams line-delimited responses.
 //!
-//! Promises: each line is handed over as soon as it is complete; if nothing comes for as long as
-//! the caller is willing to wait, that is an error; an answer that is no success is returned whole,
-//! like any other. The connection is not used again afterwards.
+//! Each line is delivered as soon as it is complete. The call fails if no data arrives within the
+//! idle timeout. Error responses are buffered and returned as usual. The connection is not reused.
 
 use std::time::Duration;
 
@@ -15,8 +14,8 @@ use crate::endpoint::Endpoint;
 use crate::{Client, ClientError, MAX_REPLY_BYTES, Reply, Request};
 
 impl Client {
-    /// Sends a request and hands over each line of the answer. Endpoints that accept no connection
-    /// are skipped. If the lines were handed over, the reply's body is empty.
+    /// Sends a request to the first endpoint that accepts a connection and calls `on_line` for each
+    /// line of the response. On success, the returned reply has an empty body.
     pub async fn lines(
         &self,
         request: Request,
@@ -45,10 +44,10 @@ impl Client {
             }
             let (parts, mut body) = answer.into_parts();
             let mut rest = BytesMut::new();
-            // How many bytes were already searched for a line end.
+            // Number of buffered bytes already searched for a newline.
             let mut seen = 0;
             while let Some(frame) = timeout(patience, body.frame()).await.map_err(|_| late())? {
-                // Trailers have no meaning here.
+                // Ignore trailers.
                 let Ok(data) = frame.map_err(broken)?.into_data() else {
                     continue;
                 };

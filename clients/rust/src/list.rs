@@ -1,32 +1,32 @@
-//! Lists: many items, a page at a time.
+//! Paginated range queries and table scans.
 
 use crate::in_json;
 use crate::path::segment;
 use crate::{Call, Client, ClientError, Item, Key, Reply, Request, Table};
 
-/// A page of a list.
+/// One page of a range query or table scan.
 #[derive(Clone, Debug)]
 pub struct Page {
     pub items: Vec<Entry>,
-    /// The cursor of the next page, for [`Call::after`]; none after the last page. A page may be
-    /// empty and still have a cursor, if many of its items were deleted.
+    /// Cursor of the next page, for [`Call::after`], or `None` after the last page. A page can be
+    /// empty and still have a cursor if the scan passed many deleted items.
     pub cursor: Option<String>,
 }
 
-/// An item of a list.
+/// An item returned by a range query or table scan.
 #[derive(Clone, Debug)]
 pub struct Entry {
     pub key: Key,
-    /// The item, as a single read would return it; `Absent` if only keys were requested.
+    /// The item, as a single read would return it. `Absent` if only keys were requested.
     pub item: Item,
-    /// Changes whenever the item's state changes.
+    /// The item's ETag, which changes whenever the item does.
     pub etag: String,
-    /// When it was last written (RFC 3339).
+    /// Time of the last write (RFC 3339).
     pub written_at: String,
 }
 
 impl Table {
-    /// The items of a partition key, in the order of their sort keys' bytes.
+    /// Lists the items with a partition key, in bytewise order of their sort keys.
     pub fn list(&self, partition: impl AsRef<[u8]>) -> Call<Page> {
         let partition = partition.as_ref();
         let path = format!("{}/{}", self.items(), segment(partition));
@@ -34,8 +34,8 @@ impl Table {
         Call::new(&self.client, request, page)
     }
 
-    /// All items of the table, in an order without meaning; those of one partition key follow each
-    /// other.
+    /// Scans the entire table. The order is unspecified, except that items with the same partition
+    /// key are adjacent.
     pub fn list_all(&self) -> Call<Page> {
         Call::new(&self.client, Request::get(self.items()), page)
     }
@@ -45,10 +45,10 @@ impl Table {
     }
 }
 
-/// Options of a list. `parameter` sets further ones, such as `("reverse", true)`, `("limit", 1000)`
-/// and `("keys_only", true)`.
+/// Range query options. Use `parameter` for others, such as `("limit", 1000)` and `("keys_only",
+/// true)`.
 impl Call<Page> {
-    /// Goes on after an earlier page; begins at the start without a cursor.
+    /// Resumes from the cursor of an earlier page. `None` starts at the beginning.
     pub fn after(self, cursor: Option<&str>) -> Self {
         match cursor {
             Some(cursor) => self.parameter("cursor", cursor),
@@ -56,50 +56,51 @@ impl Call<Page> {
         }
     }
 
-    /// Reads the whole list, a page at a time: `parameter("limit", 1000)` sets the size of a page.
+    /// Iterates over all results, fetching pages as needed. `parameter("limit", 1000)` sets the
+    /// page size.
     pub fn entries(self) -> Entries {
         let (client, request) = self.into_parts();
         Entries { client, request: Some(request), page: Vec::new().into_iter(), cursor: None }
     }
 
-    /// Reverses the order: the greatest sort key comes first.
+    /// Returns items in descending order of their sort keys.
     pub fn reverse(self) -> Self {
         self.parameter("reverse", true)
     }
 
-    /// Lists the items before this one, the nearest first. This replaces `start`, `end` and a
+    /// Lists the items before `key`, in descending order. Use it instead of `start`, `end` or a
     /// cursor.
     pub fn before(self, key: &Key) -> Self {
         self.end(key.sort.as_deref().unwrap_or_default()).reverse()
     }
 
-    /// Only sort keys that begin with these bytes.
+    /// Restricts the query to sort keys with this prefix.
     pub fn prefix(self, bytes: impl AsRef<[u8]>) -> Self {
         self.bytes("prefix", bytes.as_ref())
     }
 
-    /// Only sort keys from this one on, included.
+    /// Sets the inclusive lower bound on sort keys.
     pub fn start(self, key: impl AsRef<[u8]>) -> Self {
         self.bytes("start", key.as_ref())
     }
 
-    /// Only sort keys before this one.
+    /// Sets the exclusive upper bound on sort keys.
     pub fn end(self, key: impl AsRef<[u8]>) -> Self {
         self.bytes("end", key.as_ref())
     }
 }
 
-/// The items of a list, one after the other.
+/// An async iterator over the results of a range query or table scan.
 pub struct Entries {
     client: Client,
-    /// The request for the next page; none after the last.
+    /// The request for the next page, or `None` after the last page.
     request: Option<Result<Request, ClientError>>,
     page: std::vec::IntoIter<Entry>,
     cursor: Option<String>,
 }
 
 impl Entries {
-    /// The next item; none after the last. An error ends the list.
+    /// Returns the next item, or `None` at the end. An error also ends the iteration.
     pub async fn next(&mut self) -> Result<Option<Entry>, ClientError> {
         loop {
             if let Some(entry) = self.page.next() {

@@ -1,9 +1,9 @@
-//! The paths of the API, for nodes and clients.
+//! URL path construction, shared by nodes and clients.
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-/// The characters that are not encoded in a path segment. Dots are encoded, since a segment `..`
-/// would mean the parent.
+/// Characters to percent-encode in a path segment. Includes `.`, so that the key `..` is not read
+/// as a parent path.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
 /// Percent-encodes bytes as one segment of a path.
@@ -11,7 +11,7 @@ pub fn segment(bytes: &[u8]) -> String {
     percent_encode(bytes, PLAIN).to_string()
 }
 
-/// The path of an item.
+/// Returns the URL path of an item.
 pub fn item_path(table: &str, partition_key: &[u8], sort_key: Option<&[u8]>) -> String {
     let mut path =
         format!("/v1/tables/{}/items/{}", segment(table.as_bytes()), segment(partition_key));

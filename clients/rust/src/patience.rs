@@ -1,47 +1,46 @@
-//! Decides how long to wait for an endpoint before another one is asked, too.
+//! Tracks endpoint latency and liveness to decide when to hedge a request.
 //!
-//! Promises: a node that hangs costs a few times the usual time of an answer; a cluster that is
-//! slow as a whole gets hardly more requests than without this.
+//! Guarantees: a hung node delays a request by only a few times its usual latency. A hedging budget
+//! keeps the extra load small when the entire cluster is slow.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// How long to wait while no times are known: enough for a node on another continent, TLS included.
+/// Hedge delay before any latency has been measured. Allows for an intercontinental round trip with
+/// TLS.
 pub const AT_FIRST: Duration = Duration::from_millis(100);
-/// A request may take a second longer for each this many bytes of its body: a slow network, or a
-/// disk.
+/// Transfer rate assumed when extending the hedge delay for a large request body, to allow for a
+/// slow network or disk.
 const BYTES_A_SECOND: f64 = 10e6;
-/// How many second requests are allowed for each first one, not counting those that help: so few
-/// that an overloaded cluster does not notice them.
+/// Hedge tokens earned per completed request. Limits unsuccessful hedges to a fraction that an
+/// overloaded cluster barely notices.
 pub const SHARE: f64 = 0.1;
-/// How many second requests may go out at once when a node begins to hang. Once the first of them
-/// has an answer, the node is known to hang, and all other requests that wait for it go to another
-/// node without counting.
+/// Capacity of the hedging token bucket, for the burst when a node starts to hang. Once one hedge
+/// succeeds, the node is known to be hung, and other requests fail over without a token.
 pub const RESERVE: f64 = 10.0;
 
-/// Kinds of requests that take similar times.
+/// Classes of requests with similar latency.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
     /// A read of a single item.
     Read,
     /// A write of a single item.
     Write,
-    /// An operation on a single item. The item's first owner carries it out, and all other nodes
-    /// wait for that.
+    /// A data type operation on a single item. Other nodes forward it to the item's first primary.
     Operate,
-    /// A request for many items, or for none.
+    /// A request for many items, or one that is not about items.
     Many,
-    /// A change of a table, which waits for all nodes.
+    /// A change to a table definition, which waits for all nodes.
     Table,
 }
 
 impl Kind {
     const COUNT: usize = 5;
 
-    /// The shortest wait: processes may pause for some milliseconds without hanging, and requests
-    /// for many items differ by their number.
+    /// Returns the minimum hedge delay. It allows for brief process pauses and for the varying size
+    /// of bulk requests.
     fn least(self) -> Duration {
         match self {
             Kind::Many => Duration::from_millis(500),
@@ -51,7 +50,7 @@ impl Kind {
     }
 }
 
-/// The usual time of an answer, estimated as TCP estimates round trips (RFC 6298), in seconds.
+/// Smoothed latency and deviation in seconds, computed like TCP's RTT estimate (RFC 6298).
 #[derive(Clone, Copy, Default)]
 struct Usual {
     mean: f64,
@@ -64,7 +63,7 @@ impl Usual {
             (self.mean, self.deviation) = (seconds, seconds / 2.0);
             return;
         }
-        // A very long time says little about the next one, so it is cut.
+        // Clamp outliers, which are poor predictors of the next latency.
         let most = (2.0 * self.seconds()).max(AT_FIRST.as_secs_f64());
         let off = seconds.min(most) - self.mean;
         self.deviation += (off.abs() - self.deviation) / 4.0;
@@ -83,24 +82,24 @@ impl Usual {
     }
 }
 
-/// What is known of an endpoint.
+/// Liveness and latency estimates of one endpoint.
 #[derive(Clone, Copy, Default)]
 struct Seen {
-    /// When it last answered.
+    /// Time of the endpoint's latest response.
     heard: Option<Instant>,
-    /// When it fell silent. It is then tried last until it answers again.
+    /// When the endpoint stopped responding. It is tried last until it responds again.
     silent_since: Option<Instant>,
     usual: [Usual; Kind::COUNT],
 }
 
 struct State {
     endpoints: Vec<Seen>,
-    /// When any endpoint last answered.
+    /// Time of the latest response from any endpoint.
     heard: Option<Instant>,
     reserve: f64,
 }
 
-/// How a client's endpoints have answered. Endpoints are identified by their index.
+/// Liveness, latency estimates and the hedging budget of a client's endpoints, by endpoint index.
 pub struct Standing(Mutex<State>);
 
 impl Standing {
@@ -116,7 +115,7 @@ impl Standing {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Notes that an endpoint answered, and after what time, if that is meaningful.
+    /// Marks an endpoint as alive and records the latency sample, if there is one.
     pub fn answered(&self, place: usize, now: Instant, took: Option<(Kind, Duration)>) {
         let mut state = self.state();
         state.heard = Some(now);
@@ -127,14 +126,14 @@ impl Standing {
         }
     }
 
-    /// Notes that an endpoint accepted no connection, or broke one, or sent nothing.
+    /// Marks an endpoint as suspected after a connection failure or timeout.
     pub fn failed(&self, place: usize, now: Instant) {
         let silent = &mut self.state().endpoints[place].silent_since;
         *silent = silent.or(Some(now));
     }
 
-    /// Notes that an endpoint has not answered a request that was sent at `since`. Returns whether
-    /// it is known to hang: another endpoint has answered since it fell silent.
+    /// Marks an endpoint as suspected if it has not responded to anything after `since`. Returns
+    /// true if it is known to be hung.
     pub fn is_silent(&self, place: usize, since: Instant, now: Instant) -> bool {
         let mut state = self.state();
         let seen = &mut state.endpoints[place];
@@ -145,43 +144,45 @@ impl Standing {
         self.hangs(place, since)
     }
 
-    /// Whether an endpoint is known to hang. This notes nothing.
+    /// Returns true if the endpoint is suspected and has not responded after `since`, while another
+    /// endpoint has responded since the suspicion began.
     pub fn hangs(&self, place: usize, since: Instant) -> bool {
         let state = self.state();
         let seen = &state.endpoints[place];
-        // An endpoint that has answered since then is alive, and only this request takes long.
+        // If the endpoint has responded to another request meanwhile, it is alive and only this
+        // request is slow.
         let is_quiet = seen.heard <= Some(since);
         is_quiet && seen.silent_since.is_some() && state.heard > seen.silent_since
     }
 
-    /// How many endpoints there are.
+    /// Returns the number of endpoints.
     pub fn count(&self) -> usize {
         self.state().endpoints.len()
     }
 
-    /// When an endpoint last answered.
+    /// Returns the time of an endpoint's latest response, or `None` if it has never responded.
     pub fn heard(&self, place: usize) -> Option<Instant> {
         self.state().endpoints[place].heard
     }
 
-    /// Whether an endpoint is tried last.
+    /// Returns true if the endpoint is suspected to be down and should be tried last.
     pub fn is_avoided(&self, place: usize) -> bool {
         self.state().endpoints[place].silent_since.is_some()
     }
 
-    /// Whether any endpoint is tried last.
+    /// Returns true if any endpoint is suspected to be down.
     pub fn is_any_avoided(&self) -> bool {
         let state = self.state();
         state.endpoints.iter().any(|one| one.silent_since.is_some())
     }
 
-    /// How long an answer may take before its absence is suspicious.
+    /// Returns how long to wait for an endpoint's response before hedging the request.
     pub fn patience(&self, place: usize, kind: Kind, body: usize) -> Duration {
         let usual = self.state().endpoints[place].usual[kind as usize].patience();
         usual.max(kind.least()) + Duration::from_secs_f64(body as f64 / BYTES_A_SECOND)
     }
 
-    /// Whether a second request may be sent. If so, it is counted.
+    /// Takes a token from the hedging budget. Returns false if the budget is exhausted.
     pub fn pay(&self) -> bool {
         let mut state = self.state();
         let may = state.reserve >= 1.0;
@@ -189,8 +190,7 @@ impl Standing {
         may
     }
 
-    /// Called for an answer to a first request, or to a second one that came first: that one costs
-    /// nothing.
+    /// Refills the hedging budget after a response. A hedge that won gets its token refunded.
     pub fn earn(&self, was_second: bool) {
         let mut state = self.state();
         let share = if was_second { 1.0 } else { SHARE };

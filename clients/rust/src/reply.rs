@@ -1,4 +1,4 @@
-//! Raw HTTP replies.
+//! Raw HTTP responses and error documents.
 
 use std::fmt;
 
@@ -10,7 +10,7 @@ use crate::headers::CONTEXT;
 use crate::in_json::InJson;
 use crate::{ClientError, Context, Found, Item};
 
-/// An answer, whatever its status.
+/// A buffered HTTP response with any status.
 #[derive(Clone, Debug)]
 pub struct Reply {
     pub status: StatusCode,
@@ -18,15 +18,15 @@ pub struct Reply {
     pub body: Bytes,
 }
 
-/// The contents of an error answer (RFC 9457).
+/// The problem details of an error response (RFC 9457).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(default)]
 pub struct Problem {
     /// The HTTP status.
     pub status: u16,
-    /// A stable code, for programs.
+    /// A stable, machine-readable error code.
     pub code: String,
-    /// An explanation, for people.
+    /// A human-readable explanation.
     pub detail: String,
     pub title: String,
     /// Whether a write may have been stored: `no` or `maybe`.
@@ -35,7 +35,7 @@ pub struct Problem {
     present: Option<Box<Present>>,
 }
 
-/// The item that a refused write found.
+/// The item's state when a conditional write failed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Present {
     context: Context,
@@ -43,7 +43,7 @@ struct Present {
 }
 
 impl Problem {
-    /// The problem that a node would return for an invalid request.
+    /// Creates a client-side `bad_request` error in the same form as a node's.
     pub(crate) fn bad_request(detail: &str) -> Self {
         Problem {
             status: StatusCode::BAD_REQUEST.as_u16(),
@@ -53,24 +53,26 @@ impl Problem {
         }
     }
 
-    /// Whether the same request may succeed later.
+    /// Returns true if the error is transient, so that a retry may succeed.
     pub fn may_pass(&self) -> bool {
         matches!(self.status, 429 | 502..=504)
     }
 
-    /// Of `precondition_failed`: the context of the item as it is now, with its tag and version if
-    /// the item exists. A write with this context replaces that item.
+    /// For `precondition_failed`, returns the item's current causal context, with its ETag and
+    /// version if it exists. A write with this context replaces the item. Returns `None` for other
+    /// errors.
     pub fn context(&self) -> Option<&Context> {
         self.present.as_ref().map(|present| &present.context)
     }
 
-    /// Of `precondition_failed`: the item as it is now, if the answer has it; otherwise read it.
+    /// For `precondition_failed`, returns the current item if the response included it. If not,
+    /// read the item.
     pub fn item(&self) -> Option<&Item> {
         self.present.as_ref()?.item.as_ref()
     }
 
-    /// Whether an unsuccessful write may have been stored, by this answer alone. A proxy does not
-    /// say, and does not know.
+    /// Returns true if this response leaves open whether the write was applied. That includes a 5xx
+    /// without the `stored` field, which may come from a proxy.
     pub(crate) fn says_maybe(&self) -> bool {
         match &*self.stored {
             "" => self.status >= 500,
@@ -78,10 +80,11 @@ impl Problem {
         }
     }
 
-    /// The problem of a write, when it is known whether any attempt may have been stored.
+    /// Updates `stored` to cover all attempts of the write, given whether any of them may have been
+    /// applied.
     pub(crate) fn of_write(mut self, may_be_stored: bool) -> Self {
         let may_be_stored = match &*self.code {
-            // These are about all attempts.
+            // These error codes already account for all attempts.
             "precondition_failed" | "operation_refused" => false,
             "outcome_forgotten" => true,
             _ => may_be_stored || self.may_be_stored(),
@@ -91,9 +94,9 @@ impl Problem {
         self
     }
 
-    /// Whether a refused write may have been stored all the same.
+    /// Returns true if the write may have been applied despite this error.
     pub fn may_be_stored(&self) -> bool {
-        // An answer without this field may come from a proxy, which does not know.
+        // A missing field means unknown, because the response may come from a proxy.
         self.stored != "no"
     }
 }
@@ -108,22 +111,23 @@ impl fmt::Display for Problem {
 }
 
 impl Reply {
-    /// A header's text; none when it is absent or is not text.
+    /// Returns a header value, or `None` if it is absent or not visible ASCII.
     pub fn header(&self, name: &str) -> Option<&str> {
         self.headers.get(name)?.to_str().ok()
     }
 
-    /// The context token in the reply.
+    /// Returns the causal context token, if the response has one.
     pub fn context(&self) -> Option<&str> {
         self.header(CONTEXT.as_str())
     }
 
-    /// The body, as JSON.
+    /// Parses the body as JSON.
     pub fn json<T: for<'de> Deserialize<'de>>(&self) -> Result<T, ClientError> {
         serde_json::from_slice(&self.body).map_err(|source| ClientError::NotJson { source })
     }
 
-    /// The problem in an error answer; its texts are empty if the body is no problem document.
+    /// Parses the problem details of an error response. The text fields are empty if the body is
+    /// not a problem document.
     pub fn problem(&self) -> Problem {
         let said: Problem = serde_json::from_slice(&self.body).unwrap_or_default();
         let is_unmet = self.status == StatusCode::PRECONDITION_FAILED;
@@ -134,7 +138,7 @@ impl Reply {
         }
     }
 
-    /// What an answer with status 412 says about the item.
+    /// Extracts the item's current state from a 412 response.
     fn present(&self) -> Present {
         #[derive(Default, Deserialize)]
         struct Shown {
@@ -144,7 +148,7 @@ impl Reply {
         let shown: Shown = serde_json::from_slice(&self.body).unwrap_or_default();
         let item = match shown.item {
             Some(item) => item.item().ok(),
-            // There is no tag, so there is no item.
+            // A missing ETag means that the item does not exist.
             None => context.etag().is_empty().then(|| Item {
                 found: Found::Absent,
                 expires: None,

@@ -12,39 +12,39 @@ use crate::path::segment;
 use crate::patience::Kind;
 use crate::ring::Home;
 
-/// The longest wait that nodes allow.
+/// The longest long poll that nodes allow.
 const LONGEST_WAIT: Duration = Duration::from_secs(60);
 
-/// A request that is not addressed to a particular endpoint.
+/// A raw HTTP request that can be sent to any endpoint.
 #[derive(Clone, Debug)]
 pub struct Request {
     pub(crate) method: Method,
     pub(crate) path: String,
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     pub(crate) body: Bytes,
-    /// The position of its item on the ring, if it is for one.
+    /// Position of the item on the hash ring, used to route the request to a replica.
     pub(crate) home: Option<Home>,
     pub(crate) named: Named,
 }
 
-/// Whether a request is a write of one item with an idempotency key.
+/// Origin of the idempotency key of a single-item write. `Unset` for all other requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum Named {
     #[default]
     No,
-    /// With a key of the caller, who may have sent it before.
+    /// The caller supplied the key and may have sent the write before.
     ByCaller,
-    /// With a new key, so it was never sent before.
+    /// The client generated the key, so the write has never been sent.
     Anew,
 }
 
 impl Request {
-    /// Whether the request changes nothing.
+    /// Returns true for GET and HEAD requests.
     pub(crate) fn is_read(&self) -> bool {
         matches!(self.method, Method::GET | Method::HEAD)
     }
 
-    /// The kind of request, for estimates of how long its answer takes.
+    /// Classifies the request for latency estimation.
     pub(crate) fn kind(&self) -> Kind {
         let is_of_item = self.home.is_some() || self.named != Named::No;
         match self.method {
@@ -56,7 +56,7 @@ impl Request {
         }
     }
 
-    /// How long the request lets the node hold the answer back.
+    /// Returns the long-poll duration from the `wait` query parameter, or zero.
     pub(crate) fn wait(&self) -> Duration {
         let mut parts = self.path.split(['?', '&']);
         let wait = parts.find_map(|part| part.strip_prefix("wait="));
@@ -64,8 +64,8 @@ impl Request {
         wait.unwrap_or_default().min(LONGEST_WAIT)
     }
 
-    /// A request with no headers and no body. The path begins with `/`, is already encoded, and
-    /// includes the query.
+    /// Creates a request with no headers or body. The path must start with `/`, be percent-encoded
+    /// and include any query string.
     pub fn new(method: Method, path: impl Into<String>) -> Self {
         Request {
             method,
@@ -77,33 +77,33 @@ impl Request {
         }
     }
 
-    /// Notes the item of the request, so that it goes to a node that owns the item.
+    /// Sets the partition key by which the request is routed to one of its primaries.
     pub(crate) fn about(mut self, table: &str, partition_key: &[u8]) -> Self {
         self.home = Some(Home::of(table, partition_key));
         self
     }
 
-    /// A GET.
+    /// Creates a GET request.
     pub fn get(path: impl Into<String>) -> Self {
         Request::new(Method::GET, path)
     }
 
-    /// A PUT.
+    /// Creates a PUT request.
     pub fn put(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Request { body: body.into(), ..Request::new(Method::PUT, path) }
     }
 
-    /// A POST.
+    /// Creates a POST request.
     pub fn post(path: impl Into<String>, body: impl Into<Bytes>) -> Self {
         Request { body: body.into(), ..Request::new(Method::POST, path) }
     }
 
-    /// A DELETE.
+    /// Creates a DELETE request.
     pub fn delete(path: impl Into<String>) -> Self {
         Request::new(Method::DELETE, path)
     }
 
-    /// The path, with the query if there is one.
+    /// Returns the path, including any query string.
     pub fn path(&self) -> &str {
         &self.path
     }
@@ -114,7 +114,7 @@ impl Request {
         self
     }
 
-    /// Adds a header. A value that HTTP cannot carry is an error.
+    /// Adds a header. Fails if the value is not a valid HTTP header value.
     pub fn header(mut self, name: HeaderName, value: &str) -> Result<Self, ClientError> {
         let value = HeaderValue::from_str(value)
             .map_err(|_| ClientError::BadHeader { name: name.to_string() })?;
@@ -127,17 +127,17 @@ impl Request {
         self.header(CONTENT_TYPE, media_type)
     }
 
-    /// Adds a context token.
+    /// Adds a causal context token.
     pub fn context(self, token: &str) -> Result<Self, ClientError> {
         self.header(CONTEXT, token)
     }
 
-    /// Adds a parameter to the query.
+    /// Adds a query parameter.
     pub fn query(self, name: &str, value: &str) -> Self {
         self.query_bytes(name, value.as_bytes())
     }
 
-    /// Adds a parameter whose value may be any bytes, such as a part of a key.
+    /// Adds a query parameter with a binary value, such as a key prefix.
     pub fn query_bytes(mut self, name: &str, value: &[u8]) -> Self {
         let separator = if self.path.contains('?') { '&' } else { '?' };
         self.path.push(separator);

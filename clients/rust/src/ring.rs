@@ -1,8 +1,8 @@
-//! Finds the endpoints that own an item: a request that goes to one of them need not be forwarded,
-//! which halved latencies in the Dynamo paper (section 6.4).
+//! Routes requests directly to an item's primaries. This saves a forwarding hop, which halved
+//! latency in the Dynamo paper (section 6.4).
 //!
-//! Promises: no request waits for the ring or fails without it; only endpoints that the client was
-//! given are used. A load balancer hides the nodes, and requests then go the usual way.
+//! Guarantees: no request waits for the ring or fails without it, and only the configured endpoints
+//! are used. Behind a load balancer, nodes forward requests as usual.
 
 use std::sync::{Mutex, PoisonError, RwLock};
 use std::time::Duration;
@@ -14,19 +14,19 @@ use tokio::time::{Instant, timeout};
 
 use crate::{Client, Reply, Request};
 
-/// How often the client asks for the ring: nodes join and leave rarely, and with an old ring
-/// requests are only forwarded.
+/// Interval between ring refreshes. Membership changes are rare, and a stale ring costs only a
+/// forwarding hop.
 const REFRESH: Duration = Duration::from_secs(60);
-/// How often it asks while an endpoint does not answer: the endpoint should be used soon after it
-/// is back, and a small request a second costs nothing.
+/// Refresh interval while an endpoint is suspected, so that it is used again soon after it
+/// recovers.
 const REFRESH_AFTER_FAILURE: Duration = Duration::from_secs(1);
-/// How long an endpoint may take to answer: a live node takes milliseconds.
+/// Timeout for fetching the ring from one endpoint. A healthy node needs only milliseconds.
 const PATIENCE: Duration = Duration::from_secs(3);
 
-/// The position of an item on the ring, which does not depend on the cluster.
+/// An item's position on the hash ring, independent of cluster membership.
 #[derive(Clone, Debug)]
 pub struct Home {
-    /// The start of the MD5 of the table's name, a zero and the partition key.
+    /// The first 32 bits of the MD5 of the table name, a zero byte and the partition key.
     position: u32,
 }
 
@@ -41,14 +41,14 @@ impl Home {
         Home { position: u32::from_be_bytes(first) }
     }
 
-    /// The item's partition; `partitions` is a power of two.
+    /// Returns the partition of this position. `partitions` must be a power of two.
     fn partition(&self, partitions: usize) -> usize {
         let bits = partitions.checked_ilog2().unwrap_or(0);
         self.position.checked_shr(u32::BITS - bits).unwrap_or(0) as usize
     }
 }
 
-/// The answer to `GET /v1/cluster/ring`.
+/// Response body of `GET /v1/cluster/ring`.
 #[derive(Deserialize)]
 struct Document {
     node: String,
@@ -61,12 +61,12 @@ struct Named {
     node: String,
 }
 
-/// What a client knows of the ring.
+/// The client's cached copy of the hash ring.
 #[derive(Default)]
 pub struct Ring {
-    /// By partition, the places of the endpoints that own it, the preferred one first.
+    /// For each partition, the endpoint indices of its primaries in preference order.
     owners: RwLock<Vec<Vec<usize>>>,
-    /// The names of the endpoints' nodes, as far as they have said them.
+    /// The node name behind each endpoint, if known.
     names: Mutex<Vec<Option<String>>>,
     asked: Mutex<Option<Instant>>,
 }
@@ -78,7 +78,8 @@ impl Ring {
         of.cloned().unwrap_or_default()
     }
 
-    /// Whether it is time to ask for the ring. Only one caller gets true.
+    /// Returns true if a ring refresh is due, and resets the timer so that only one caller performs
+    /// it.
     fn is_due(&self, has_failed: bool) -> bool {
         let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
         let after = if has_failed { REFRESH_AFTER_FAILURE } else { REFRESH };
@@ -89,14 +90,14 @@ impl Ring {
         is_due
     }
 
-    /// The known names, one for each endpoint.
+    /// Returns the node name behind each endpoint, if known.
     fn names(&self, count: usize) -> Vec<Option<String>> {
         let mut names = self.names.lock().unwrap_or_else(PoisonError::into_inner);
         names.resize(count, None);
         names.clone()
     }
 
-    /// Stores the ring and the names of the endpoints' nodes.
+    /// Replaces the cached ring and node names.
     fn learn(&self, ring: &Document, names: Vec<Option<String>>) {
         let owners = by_endpoint(ring, &names);
         *self.owners.write().unwrap_or_else(PoisonError::into_inner) = owners;
@@ -104,7 +105,7 @@ impl Ring {
     }
 }
 
-/// The owners of each partition as indices of endpoints, which have these names.
+/// Maps each partition's primaries to endpoint indices, skipping nodes without an endpoint.
 fn by_endpoint(ring: &Document, names: &[Option<String>]) -> Vec<Vec<usize>> {
     let is_at = |node: &Named| {
         let mut names = names.iter();
@@ -122,8 +123,8 @@ fn by_endpoint(ring: &Document, names: &[Option<String>]) -> Vec<Vec<usize>> {
 }
 
 impl Client {
-    /// The indices of all endpoints, in the order in which to try them: owners of the item first,
-    /// and those that do not answer last.
+    /// Returns all endpoint indices in the order to try them: the item's primaries first and
+    /// suspected endpoints last.
     pub(crate) fn order(&self, request: &Request) -> Vec<usize> {
         let inner = &*self.inner;
         let count = inner.endpoints.len();
@@ -141,7 +142,7 @@ impl Client {
         order
     }
 
-    /// Asks for the ring in the background, when it is time.
+    /// Starts a background ring refresh if one is due.
     pub(crate) fn learn_if_due(&self) {
         let inner = &*self.inner;
         if inner.endpoints.len() > 1 && inner.ring.is_due(inner.standing.is_any_avoided()) {
@@ -150,8 +151,8 @@ impl Client {
         }
     }
 
-    /// Asks the endpoints whose name is unknown, or which may be down. If there are none, it asks a
-    /// single endpoint whether the ring has changed.
+    /// Fetches the ring from every endpoint that is unidentified or suspected, or from the
+    /// preferred endpoint if there are none.
     async fn learn(&self) {
         let (ring, standing) = (&self.inner.ring, &self.inner.standing);
         let mut names = ring.names(self.inner.endpoints.len());
@@ -165,7 +166,7 @@ impl Client {
             let request = Request::get("/v1/cluster/ring");
             let answer = timeout(PATIENCE, self.send_to(place, &request, None)).await;
             let Ok(Ok(reply)) = answer else {
-                // Another node may come back at this endpoint.
+                // Forget the name, because a different node may come up at this address.
                 names[place] = None;
                 standing.failed(place, Instant::now());
                 continue;
@@ -185,7 +186,7 @@ impl Client {
     }
 }
 
-/// Whether a node, or a proxy in front of it, cannot serve requests at the moment.
+/// Returns true if the node or its proxy is temporarily unable to serve requests.
 fn is_busy(reply: &Reply) -> bool {
     matches!(reply.status, StatusCode::BAD_GATEWAY | StatusCode::SERVICE_UNAVAILABLE)
 }
@@ -213,7 +214,7 @@ mod tests {
             nodes: ["a", "b", "c"].map(|node| Named { node: node.to_owned() }).into(),
             owners: vec![vec![0, 1], vec![2, 0]],
         };
-        // The second endpoint gave no answer, and the client has no endpoint for b.
+        // The second endpoint did not respond, so node b has no known endpoint.
         let names = ["c", "", "a"].map(|name| (!name.is_empty()).then(|| name.to_owned()));
         assert_eq!(by_endpoint(&document, &names), [vec![2], vec![0, 2]]);
     }

@@ -1,4 +1,4 @@
-//! Tables, and the calls on their items.
+//! Table handles and single-item operations.
 
 use bytes::Bytes;
 
@@ -6,14 +6,15 @@ use crate::item::is_absent;
 use crate::path::{item_path, segment};
 use crate::{Call, Client, ClientError, Context, Item, Reply, Request};
 
-/// A table of a cluster.
+/// A handle to a table.
 #[derive(Clone)]
 pub struct Table {
     pub(crate) client: Client,
     pub(crate) name: String,
 }
 
-/// The key of an item: any bytes, and a second key in tables with sort keys.
+/// An item key: a partition key and, in tables with sort keys, a sort key. Both may be arbitrary
+/// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Key {
     pub(crate) partition: Vec<u8>,
@@ -21,17 +22,17 @@ pub struct Key {
 }
 
 impl Key {
-    /// The partition key's bytes.
+    /// Returns the partition key.
     pub fn partition(&self) -> &[u8] {
         &self.partition
     }
 
-    /// The sort key's bytes, in tables with sort keys.
+    /// Returns the sort key, or `None` in tables without sort keys.
     pub fn sort(&self) -> Option<&[u8]> {
         self.sort.as_deref()
     }
 
-    /// The key of an item in a table with sort keys.
+    /// Creates a key for a table with sort keys.
     pub fn sorted(partition: impl AsRef<[u8]>, sort: impl AsRef<[u8]>) -> Self {
         Key { partition: partition.as_ref().to_owned(), sort: Some(sort.as_ref().to_owned()) }
     }
@@ -44,17 +45,17 @@ impl<T: AsRef<[u8]>> From<T> for Key {
 }
 
 impl Client {
-    /// A table. This does not check whether it exists: calls on a missing table are refused with
-    /// `no_such_table`.
+    /// Returns a handle to a table without checking that it exists. Calls on a missing table fail
+    /// with `no_such_table`.
     pub fn table(&self, name: impl Into<String>) -> Table {
         Table { client: self.clone(), name: name.into() }
     }
 }
 
-/// Makes and deletes tables.
+/// Table management.
 impl Client {
-    /// Makes a table with these settings, which are JSON like `{"reconciler":"lww"}`;
-    /// `docs/config.md` has all of them. An existing table gets the settings and keeps its items.
+    /// Creates a table with JSON settings such as `{"reconciler":"lww"}` (see `docs/config.md`). If
+    /// the table exists, updates its settings and keeps its items.
     pub async fn make_table(
         &self,
         name: &str,
@@ -69,7 +70,7 @@ impl Client {
         }
     }
 
-    /// Deletes a table with all its items. A missing table is no error.
+    /// Drops a table and all its items. Succeeds if the table does not exist.
     pub async fn drop_table(&self, name: &str) -> Result<(), ClientError> {
         let path = format!("/v1/tables/{}", segment(name.as_bytes()));
         let request = Request::delete(path).query("confirm", name);
@@ -91,30 +92,29 @@ impl Table {
         Call::new(&self.client, self.about(&key, request), Item::read)
     }
 
-    /// Writes a value. The returned context covers this write and the versions that the writer had
-    /// seen before.
+    /// Writes a value. The returned causal context covers this write and the versions that it
+    /// replaced.
     pub fn put(&self, key: impl Into<Key>, value: impl Into<Bytes>) -> Call<Context> {
         let key = key.into();
         let request = Request::put(self.path(&key), value);
         Call::new(&self.client, self.about(&key, request), written)
     }
 
-    /// Deletes an item; a missing item is no error.
+    /// Deletes an item. Succeeds if the item does not exist.
     pub fn delete(&self, key: impl Into<Key>) -> Call<Context> {
         let key = key.into();
         let request = Request::delete(self.path(&key));
         Call::new(&self.client, self.about(&key, request), written)
     }
 
-    /// Applies an operation, such as `{"add":1}`, to an item of a data type, and returns the item's
-    /// new view.
+    /// Applies a data type operation, such as `{"add":1}`, and returns the item's new value.
     pub fn operate(&self, key: impl Into<Key>, operation: impl Into<Bytes>) -> Call<Item> {
         let key = key.into();
         let request = Request::post(format!("{}/operations", self.path(&key)), operation);
         Call::new(&self.client, self.about(&key, request), Item::of)
     }
 
-    /// Notes the item of a request, unless there is only one endpoint to choose from.
+    /// Sets the request's ring position. Skips the hashing if there is only one endpoint.
     fn about(&self, key: &Key, request: Request) -> Request {
         match self.client.inner.endpoints.len() {
             1 => request,
@@ -127,7 +127,7 @@ impl Table {
     }
 }
 
-/// Reads the answer to a write.
+/// Parses the response to a put or delete.
 fn written(reply: Reply) -> Result<Context, ClientError> {
     match reply.status.is_success() || is_absent(&reply) {
         true => Ok(Context::of(&reply)),

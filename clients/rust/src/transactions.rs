@@ -1,8 +1,8 @@
-//! Transactions: several items of strict tables, read and written at one moment.
+//! Atomic multi-item transactions on strict tables, with optimistic concurrency control.
 //!
-//! A transaction reads what it needs, and keeps what it wants to write. Then all of it is sent at
-//! once, with what was read as the condition: if another client changed that in between, nothing is
-//! done.
+//! A transaction records its reads and buffers its writes. The commit sends the writes in one
+//! request, with the read set as preconditions. If another client has changed an item in the read
+//! set, nothing is applied.
 
 use std::time::Duration;
 
@@ -13,14 +13,14 @@ use tokio::time::sleep;
 use crate::again::random;
 use crate::{Ask, Call, Client, ClientError, Found, Item, Key, Problem, Reply, Request};
 
-/// How often the function of a transaction runs at most.
+/// Maximum number of times that a transaction's closure runs.
 const MAX_RUNS: u32 = 5;
-/// How long it waits at most before it runs again, so that those that met come apart.
+/// Base of the randomized backoff after a conflict. Multiplied by the attempt number.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The status of what was not done because of others.
+/// Status of an entry that was not applied because another entry of the transaction failed.
 const NOT_DONE: u16 = 424;
 
-/// What the function of [`Client::transact`] gets.
+/// A transaction in progress, passed to the closure of [`Client::transact`].
 pub struct Transaction {
     client: Client,
     read: Vec<(String, Key, Item)>,
@@ -28,7 +28,8 @@ pub struct Transaction {
 }
 
 impl Transaction {
-    /// Reads an item.
+    /// Reads an item and adds it to the read set. Does not see the transaction's own buffered
+    /// writes.
     pub async fn get(
         &mut self,
         table: impl Into<String>,
@@ -43,7 +44,7 @@ impl Transaction {
         Ok(item)
     }
 
-    /// Writes a value of this media type when the transaction is done.
+    /// Buffers a write of a value with the given media type until the commit.
     pub fn put(
         &mut self,
         table: impl Into<String>,
@@ -54,7 +55,7 @@ impl Transaction {
         self.writes.push(Ask::put(table, key, value, media_type));
     }
 
-    /// The same if there is no such item. Otherwise the transaction fails with
+    /// Buffers a write of a new item. If the item exists, the transaction fails with
     /// [`PreconditionFailed`](crate::ErrorKind::PreconditionFailed).
     pub fn insert(
         &mut self,
@@ -68,14 +69,13 @@ impl Transaction {
         self.writes.push(ask);
     }
 
-    /// Deletes an item when the transaction is done.
+    /// Buffers a delete until the commit.
     pub fn delete(&mut self, table: impl Into<String>, key: impl Into<Key>) {
         self.writes.push(Ask::delete(table, key));
     }
 
-    /// Applies an operation, which is JSON, to an item of a data type when the transaction is done.
-    /// If the item's state forbids it, the transaction fails with
-    /// [`OperationRefused`](crate::ErrorKind::OperationRefused).
+    /// Buffers a JSON operation on an item with a data type. If the data type rejects it, the
+    /// transaction fails with [`OperationRefused`](crate::ErrorKind::OperationRefused).
     pub fn operate(
         &mut self,
         table: impl Into<String>,
@@ -86,14 +86,16 @@ impl Transaction {
         Ok(())
     }
 
-    /// What was read before: it is still the same, or the transaction is not done.
+    /// Returns the item from the read set, if it has been read. The commit verifies that it is
+    /// unchanged.
     fn seen(&self, table: &str, key: &Key) -> Option<&Item> {
         let mut read = self.read.iter();
         let (_, _, item) = read.find(|(of, its, _)| of == table && its == key)?;
         Some(item)
     }
 
-    /// All parts, with what must still be so.
+    /// Builds the entries of the commit request: the writes, plus a precondition for every item
+    /// read.
     fn parts(&self) -> Vec<Ask> {
         let is_written = |(table, key, _): &&(String, Key, Item)| {
             let mut writes = self.writes.iter();
@@ -113,7 +115,7 @@ impl Transaction {
         parts
     }
 
-    /// Does all of it.
+    /// Validates the read set and applies the buffered writes atomically.
     async fn commit(&self) -> Result<(), Refused> {
         let parts = self.parts();
         if parts.is_empty() {
@@ -130,7 +132,7 @@ impl Transaction {
         Err(self.in_the_way(&reply, &parts))
     }
 
-    /// Why the transaction was refused.
+    /// Finds the entry that aborted the transaction and decides whether to retry.
     fn in_the_way(&self, reply: &Reply, parts: &[Ask]) -> Refused {
         #[derive(Deserialize)]
         struct Answers {
@@ -145,7 +147,7 @@ impl Transaction {
             answer.status >= 400 && ![NOT_DONE, 404, 503].contains(&answer.status)
         };
         match answers.find(is_refusal) {
-            // Something was busy, or not to be reached.
+            // No entry was rejected, so an item was locked or unavailable.
             None => Refused { error: ClientError::Refused(reply.problem()), may_pass: true },
             Some((problem, part)) => Refused {
                 may_pass: problem.code == "precondition_failed"
@@ -156,10 +158,10 @@ impl Transaction {
     }
 }
 
-/// Why a transaction was not done.
+/// Reason why a transaction did not commit.
 struct Refused {
     error: ClientError,
-    /// Whether it may be done if its function runs again.
+    /// Whether running the transaction again may succeed.
     may_pass: bool,
 }
 
@@ -169,7 +171,7 @@ impl Refused {
     }
 }
 
-/// The reply if something stood in the way; none if all is done.
+/// Returns `None` if the transaction committed, or the response if it was aborted.
 fn refusal(reply: Reply) -> Result<Option<Reply>, ClientError> {
     if reply.status.is_success() {
         return Ok(None);
@@ -182,11 +184,10 @@ fn refusal(reply: Reply) -> Result<Option<Reply>, ClientError> {
 }
 
 impl Client {
-    /// Has `work` read and write several items of strict tables, and does all of it at one moment, or
-    /// nothing. Returns what `work` returns.
+    /// Runs `work` as an atomic transaction over items of strict tables and returns its result.
     ///
-    /// If other clients change what it has read before the end, `work` runs again, up to five times: it
-    /// should do nothing else. What it read is the same at the moment at which its writes are done.
+    /// The transaction commits only if every item that it read is unchanged. On a conflict, `work`
+    /// runs again, up to five times in total, so it should have no other side effects.
     pub async fn transact<T>(
         &self,
         mut work: impl AsyncFnMut(&mut Transaction) -> Result<T, ClientError>,

@@ -1,4 +1,4 @@
-//! Reads, changes and writes an item in one call.
+//! Read-modify-write of a single item, with retries.
 
 use std::time::Duration;
 
@@ -9,27 +9,25 @@ use tokio::time::sleep;
 use crate::again::random;
 use crate::{ClientError, Found, Item, Key, Problem, Table, wall};
 
-/// How often an update reads and writes at most. It has to repeat only if other clients have
-/// written a table's `max_siblings` in between.
+/// Maximum attempts of an update in an eventual table. A retry is needed only if concurrent writers
+/// reach `max_siblings` or the item expires.
 const MAX_UPDATES: usize = 10;
-/// The same for a strict table, where another client was faster each time: enough for dozens of
-/// them.
+/// Maximum compare-and-swap attempts in a strict table, enough for dozens of competing clients.
 const MAX_RACES: usize = 100;
-/// How long an update waits before it reads again, at most, so that updates that met come apart.
-/// All these pauses together are longer than the second during which an expired item may still be
-/// seen.
+/// Upper bound of the random delay before a retry. In total, the delays outlast the one second for
+/// which an expired item may remain visible.
 const PAUSE: Duration = Duration::from_millis(400);
-/// How far a clock may be off.
+/// Allowance for the local clock's error when deciding whether an item may have expired.
 const ALMOST: Duration = Duration::from_secs(60);
 
-/// How many tries an update has if it meets this refusal.
+/// Returns the attempt limit for an update that failed with `problem`, or 0 if it is not retryable.
 fn tries_after(problem: &Problem, item: &Item) -> usize {
     let may_pass = match &*problem.code {
-        // In a strict table: another client wrote the item in between.
+        // Strict table: another client changed the item after it was read.
         "precondition_failed" => return MAX_RACES,
-        // Many clients wrote at the same moment: their versions have to be read first.
+        // Concurrent writers created too many siblings, which must be read and merged first.
         "too_many_siblings" => true,
-        // The item may have expired by this time, and the next read finds nothing.
+        // The item may have expired since the read. The retry then finds it absent.
         "bad_request" => {
             let end = item.expires.as_deref().map(humantime::parse_rfc3339_weak);
             matches!(end, Some(Ok(end)) if end < wall::now() + ALMOST)
@@ -40,14 +38,13 @@ fn tries_after(problem: &Problem, item: &Item) -> usize {
 }
 
 impl Table {
-    /// Reads an item, calls `change` to make a new value from all its versions, and writes that in
-    /// their place. `change` gets no version when the item does not exist, and several when other
-    /// clients wrote at the same time; it may be called again. Values are JSON. Returns the written
-    /// value.
+    /// Reads a JSON item, computes a new value with `change` and writes it in place of the versions
+    /// read. Returns the written value. `change` receives no versions if the item does not exist
+    /// and several if it has siblings, and is called again on each retry.
     ///
-    /// Concurrent updates by other clients lose nothing: the values of both are versions, which the
-    /// next update merges. In a table with `lww` only one of them stays; use a data type such as
-    /// `lww-map` there. The item keeps its end.
+    /// Concurrent updates are not lost: they become siblings, which the next update merges. In an
+    /// `lww` table only one of them survives, so use a data type such as `lww-map` instead. The
+    /// item's expiry time is preserved.
     pub async fn update<T>(
         &self,
         key: impl Into<Key>,
@@ -63,7 +60,7 @@ impl Table {
             let value = change(versions.collect::<Result<_, _>>()?);
             let body = serde_json::to_vec(&value);
             let body = body.map_err(|source| ClientError::NotJson { source })?;
-            // A missing item has no end, and its table decides whether it gets one.
+            // Preserve the expiry of an existing item. A new item gets the table's default.
             let is_there = !matches!(item.found, Found::Absent);
             let end = is_there.then(|| item.expires.as_deref().unwrap_or("never"));
             let put = self.put(key.clone(), body).context(item.context());

@@ -1,4 +1,4 @@
-//! The system's clock, which also advances while a machine is frozen, and may be wrong.
+//! Access to the wall clock, which may be wrong but keeps advancing while the machine is suspended.
 
 use std::time::SystemTime;
 
@@ -7,13 +7,13 @@ use tokio::time::Instant;
 use crate::cluster_time::Moment;
 
 pub fn now() -> SystemTime {
-    // This reads the clock directly: it only decides how long connections are kept, whether an item
-    // is read once more, and whether the cluster's time is known.
+    // Reading the clock directly is safe here: it only affects idle timeouts, update retries and
+    // clock jump detection.
     #[allow(clippy::disallowed_methods)]
     SystemTime::now()
 }
 
-/// The present moment.
+/// Reads the monotonic clock and the wall clock.
 pub fn moment() -> Moment {
     Moment { steady: Instant::now(), wall: now() }
 }

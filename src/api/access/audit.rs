@@ -1,8 +1,8 @@
-//! Records which client changed what.
+//! The audit log of administrative changes.
 //!
-//! Promises: every accepted change of tables, reconcilers, keys and members is one line, with the
-//! client that asked for it, its address, and the change. In a file the line is JSON; the log has
-//! it in any case. A file that cannot be written delays no request, and the log says so.
+//! Guarantees: each accepted change to tables, reconcilers, access keys or membership produces one
+//! entry with the client, its address and the change. Entries always go to the node's log, and also
+//! to a JSON lines file if configured. A failed file write is logged and does not fail the request.
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -15,30 +15,30 @@ use serde_json::json;
 use super::super::Call;
 use super::super::siblings::rfc3339;
 
-/// Where changes are recorded, besides the log.
+/// An optional audit file, written in addition to the node's log.
 #[derive(Debug, Default)]
 pub struct Audit {
     file: Option<PathBuf>,
-    /// Held while a line is written, so that lines do not mix.
+    /// Serializes writes, so that lines do not interleave.
     turn: Mutex<()>,
 }
 
 impl Audit {
-    /// Records changes in this file, too.
+    /// Creates an audit log that also appends to `file`, if given.
     pub fn new(file: Option<PathBuf>) -> Self {
         Audit { file, turn: Mutex::default() }
     }
 
     fn write(&self, file: &Path, line: &str) -> io::Result<()> {
         let _turn = self.turn.lock().unwrap_or_else(PoisonError::into_inner);
-        // The file is opened for each line, since log rotation moves files away.
+        // Reopen the file for each entry, to support log rotation.
         let mut options = OpenOptions::new();
         options.append(true).create(true).mode(0o600);
         options.open(file)?.write_all(line.as_bytes())
     }
 }
 
-/// Records an accepted change.
+/// Records an accepted administrative change in the audit log.
 pub fn note(call: &Call<'_>, node: &str, what: &str) {
     let audit = &call.caller.guard.audit;
     tracing::info!(by = call.sender(), "a client changed {what}");

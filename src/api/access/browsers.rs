@@ -1,11 +1,12 @@
-//! Protects the node against web pages: any page that a person visits can have the browser send
-//! requests to nodes that it reaches, on this machine or in the same network.
+//! CORS, and protection against cross-site request forgery (CSRF) and DNS rebinding.
 //!
-//! Promises: a request that came from a page of another site, as the browser says, is refused,
-//! unless the config names that site; a named site can read answers (CORS). A node that only this
-//! machine reaches, and that needs no keys, also refuses requests for hosts that are not its own: a
-//! site can give its own name the address of this machine (DNS rebinding), and would then count as
-//! the same site.
+//! Any web page can make its visitor's browser send requests to nodes on localhost or the local
+//! network.
+//!
+//! Guarantees: requests that the browser marks as cross-origin are rejected unless the origin is
+//! configured, in which case it may also read responses. A node that listens only on loopback with
+//! authentication off also validates the `Host` header, because DNS rebinding would otherwise make
+//! a hostile page same-origin.
 
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -26,7 +27,7 @@ use super::super::{Body, path};
 
 const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 const FETCH_MODE: HeaderName = HeaderName::from_static("sec-fetch-mode");
-/// The headers that scripts of other sites may send and read, beyond those that every site may.
+/// The request headers allowed in cross-origin requests, in addition to the CORS-safelisted ones.
 const SENT: HeaderValue = HeaderValue::from_static(
     "authorization, content-type, kinfold-context, idempotency-key, prefer, if-none-match, \
      if-match, kinfold-attempt, kinfold-sent, x-request-id, x-amz-target, x-amz-date, \
@@ -37,11 +38,11 @@ const READ: HeaderValue = HeaderValue::from_static(
      kinfold-reconcile-error, kinfold-warning, retry-after, x-request-id, x-amzn-requestid, x-amz-crc32",
 );
 const METHODS: HeaderValue = HeaderValue::from_static("GET, HEAD, PUT, PATCH, POST, DELETE");
-/// How long browsers may remember the answer to a preflight, in seconds: two hours, the most that
-/// many of them accept.
+/// How long browsers may cache a preflight response, in seconds. Many browsers cap this at two
+/// hours.
 const MAX_AGE: HeaderValue = HeaderValue::from_static("7200");
 
-/// A site, as browsers name it: `https://shop.example`, with a port if that is not the usual one.
+/// A web origin (scheme, host and port), such as `https://shop.example`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Site {
     is_https: bool,
@@ -50,7 +51,7 @@ pub struct Site {
     port: u16,
 }
 
-/// The text is no site.
+/// The string is not a valid web origin.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a site is written like https://shop.example or http://localhost:3000, without a path")]
 pub struct SiteError;
@@ -71,7 +72,8 @@ impl FromStr for Site {
     }
 }
 
-/// The host, in lower case, and the port of an authority; none when the text is no authority.
+/// Splits a URI authority into its lowercase host and optional port. Returns `None` if it is
+/// invalid.
 fn split(authority: &str) -> Option<(String, Option<u16>)> {
     let uri: hyper::http::uri::Authority = authority.parse().ok()?;
     let has_port = uri.port().is_some();
@@ -79,13 +81,14 @@ fn split(authority: &str) -> Option<(String, Option<u16>)> {
     is_whole.then(|| (uri.host().to_ascii_lowercase(), uri.port_u16()))
 }
 
-/// The hosts for which a node without keys answers.
+/// The `Host` header values that a node accepts when authentication is off.
 #[derive(Debug, Default)]
 pub struct Hosts {
-    /// Names besides addresses and names without a dot, such as `localhost`; in lower case.
+    /// Allowed host names, in lowercase. IP addresses and single-label names such as `localhost`
+    /// are always allowed.
     pub names: Vec<String>,
-    /// Whether requests for other hosts are only logged and still served: a proxy in front of a
-    /// cluster that 0.1 made may pass on its clients' `Host`.
+    /// Whether to log unknown hosts instead of rejecting them. Clusters created by release 0.1 may
+    /// be behind a proxy that forwards the client's `Host`.
     pub only_warns: bool,
 }
 
@@ -94,7 +97,7 @@ impl Hosts {
         let Some(text) = host.to_str().ok() else {
             return false;
         };
-        // The host is nearly always an address.
+        // Fast path: the host is usually an IP address and port.
         if text.parse::<std::net::SocketAddr>().is_ok() {
             return true;
         }
@@ -103,8 +106,8 @@ impl Hosts {
         };
         let bare = host.trim_start_matches('[').trim_end_matches(']');
         let bare = bare.strip_suffix('.').unwrap_or(bare);
-        // A name without a dot cannot be registered, so no site can give it an address of this
-        // machine. Proxies send such names: nginx that of its `upstream`.
+        // Single-label names cannot be registered publicly, so they cannot be used for DNS
+        // rebinding. Proxies send such names; nginx sends its `upstream` name.
         let is_of_nobody = !bare.is_empty() && !bare.contains('.');
         bare.parse::<IpAddr>().is_ok()
             || is_of_nobody
@@ -113,24 +116,24 @@ impl Hosts {
     }
 }
 
-/// The node's settings for browsers.
+/// A node's CORS and `Host` validation settings.
 #[derive(Debug, Default)]
 pub struct Browsers {
-    /// The other sites whose pages may send requests.
+    /// The origins that may send cross-origin requests.
     pub sites: Vec<Site>,
-    /// The hosts that are served; none for all.
+    /// The accepted `Host` values, or `None` to accept any.
     pub hosts: Option<Hosts>,
     warned: Seldom,
 }
 
 impl Browsers {
-    /// Allows requests of these sites, for these hosts.
+    /// Creates a policy that allows the given origins and hosts.
     pub fn new(sites: Vec<Site>, hosts: Option<Hosts>) -> Self {
         Browsers { sites, hosts, warned: Seldom::default() }
     }
 
-    /// Refuses requests that a page of another site had a browser send. Returns the site if it is
-    /// another one that is allowed: see [`allow`].
+    /// Rejects requests with a disallowed origin or host. For an allowed cross-origin request,
+    /// returns the origin to pass to [`add_cors_headers`].
     pub fn check(
         &self,
         said: RequestHeaders,
@@ -203,13 +206,13 @@ impl Browsers {
         ))
     }
 
-    /// Whether answers may depend on the site that sends the request.
+    /// Returns true if responses may depend on the `Origin` header.
     pub fn vary(&self) -> bool {
         !self.sites.is_empty()
     }
 }
 
-/// Whether a site is the one that the request is for.
+/// Returns true if the origin's host and port match the request's `Host` header.
 fn is_of_host(site: &Site, headers: &HeaderMap) -> bool {
     let host = headers.get(HOST).and_then(|host| host.to_str().ok());
     let Some((host, port)) = host.and_then(split) else {
@@ -219,12 +222,12 @@ fn is_of_host(site: &Site, headers: &HeaderMap) -> bool {
     host == site.host && port.unwrap_or(usual) == site.port
 }
 
-/// Whether the request is a preflight, in which a browser asks what a page may send.
+/// Returns true for a CORS preflight request.
 pub fn is_preflight(parts: &Parts) -> bool {
     parts.method == Method::OPTIONS && parts.headers.contains_key(ACCESS_CONTROL_REQUEST_METHOD)
 }
 
-/// The answer to a preflight.
+/// Builds the response to a CORS preflight request.
 pub fn preflight() -> Response<Body> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
@@ -235,13 +238,13 @@ pub fn preflight() -> Response<Body> {
     response
 }
 
-/// Allows pages of a site to read an answer.
+/// Adds the CORS headers that let the given origin read the response.
 pub fn allow(site: HeaderValue, headers: &mut HeaderMap) {
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, site);
     headers.insert(ACCESS_CONTROL_EXPOSE_HEADERS, READ);
 }
 
-/// Tells caches that the answer depends on the site that asked.
+/// Adds `Vary: Origin`, so that caches store a separate response per origin.
 pub fn tell_varying(headers: &mut HeaderMap) {
     headers.append(VARY, HeaderValue::from_static("Origin"));
 }
@@ -281,7 +284,7 @@ mod tests {
             (vec![("origin", "https://shop.example:443"), ("sec-fetch-site", "cross-site")], true),
             (vec![("origin", "http://shop.example")], false),
             (vec![("origin", "http://localhost:3000")], true),
-            // A link that a person follows never sends a PUT.
+            // The exemption for top-level navigation does not apply to PUT.
             (vec![("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate")], false),
         ] {
             let mut parts = asked(&[&[host][..], &headers].concat());

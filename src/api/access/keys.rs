@@ -1,10 +1,10 @@
-//! `/v1/access/keys`: the access keys and their grants.
+//! `/v1/access/keys`: manages access keys and their grants.
 //!
-//! Promises: only the answer to the request that makes a key has its secret; a client sees, changes
-//! and revokes a key only if it may give keys for everything that the key allows; no client gives
-//! more rights than it has itself, or for longer. A request that is signed with the cluster's
-//! secret may do all of this, and an unsigned one without a key none of it, whatever the node's
-//! mode: a key that was made while every client is served would still be valid afterwards.
+//! Guarantees: a key's secret is returned only on creation. A client can see, update or revoke a
+//! key only if it may delegate all of that key's permissions. No client can delegate more
+//! permissions, or for longer, than it has itself. A request signed with the cluster secret may do
+//! anything. Unauthenticated requests are rejected in every mode, because a key created while
+//! authentication is not enforced would stay valid afterwards.
 
 mod endpoints;
 
@@ -31,10 +31,11 @@ use crate::protocol::catalog::{Applied, Catalog, CatalogChange};
 use crate::protocol::expiry::NEVER_US;
 use crate::signing::Signed;
 
-/// The longest body, in bytes: the most grants that a key may have, each with the longest names.
+/// Maximum request body size, enough for the maximum number of grants with the longest names.
 const MAX_BODY_BYTES: u64 = 256 << 10;
 
-/// The settings of a key in a request's body. A missing field is none, and `null` is a value.
+/// The body of a request to create, update or restore an access key. An absent field is `None`,
+/// which is distinct from an explicit `null`.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Wanted {
@@ -44,12 +45,12 @@ struct Wanted {
     expires: Option<Value>,
     #[serde(default, deserialize_with = "said")]
     limits: Option<Option<Limits>>,
-    /// The hash of a key from a backup, see [`bring_back`].
+    /// The hash of the key's secret, when restoring from a backup. See [`restore_key`].
     hash: Option<String>,
-    /// Whether a new key gets a secret for the DynamoDB API, too.
+    /// Whether to also generate a signing secret for the DynamoDB API.
     #[serde(default)]
     aws: bool,
-    /// That secret of a key from a backup, encrypted.
+    /// The encrypted DynamoDB signing secret, when restoring from a backup.
     signing: Option<Value>,
 }
 
@@ -59,7 +60,7 @@ fn said<'de, T: Deserialize<'de>, D: serde::Deserializer<'de>>(
     T::deserialize(deserializer).map(Some)
 }
 
-/// Grants: a list, or a single one.
+/// The `allow` field: a list of grants or a single grant.
 #[derive(Deserialize)]
 #[serde(untagged, expecting = "allow is a list of grants, like [\"read,write:carts\"]")]
 enum Allow {
@@ -86,7 +87,8 @@ impl Allow {
     }
 }
 
-/// Reads when a key ends: `90d`, a point in time, or `null` for never.
+/// Parses a key's expiry: a duration such as `90d`, or a timestamp. Returns `None` if the key never
+/// expires.
 fn expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
     match value {
         Value::Null => Ok(None),
@@ -101,7 +103,7 @@ fn expiry(value: &Value, now_us: u64) -> Result<Option<u64>, Problem> {
     }
 }
 
-/// Checks the name of a key: any text that fits on a line.
+/// Trims and validates an access key's name, which must be a short single line.
 fn name(text: &str) -> Result<&str, Problem> {
     let name = text.trim();
     let fits = (1..=MAX_KEY_NAME_BYTES).contains(&name.len()) && !name.contains(char::is_control);
@@ -112,15 +114,15 @@ fn name(text: &str) -> Result<&str, Problem> {
     })
 }
 
-/// What the client may decide about keys.
+/// The caller's privileges for managing access keys, which bound the keys that it may create.
 struct Authority {
     maker: Maker,
     allow: Vec<Grant>,
-    /// None for no end.
+    /// When the caller's own key expires; `None` if it never does.
     expires_us: Option<u64>,
     limits: Limits,
-    /// For a signed request: the id of the key that it may make. So it makes only one key, even if
-    /// it is sent again to another node.
+    /// For a signed request, the new key's id, derived from the nonce. A replay on another node
+    /// therefore cannot create a second key.
     id: Option<KeyId>,
 }
 
@@ -182,14 +184,13 @@ impl Authority {
         })
     }
 
-    /// Whether the client may also decide about this key.
+    /// Returns true if the caller may delegate every grant of `key`.
     fn governs(&self, key: &Key) -> bool {
         let governs = |grant: &Grant| self.allow.iter().any(|one| one.governs(grant));
         key.allow.iter().all(governs)
     }
 
-    /// The key with this id. A key about which the client may not decide looks as if it did not
-    /// exist.
+    /// Looks up an access key by id. A key that the caller cannot manage is reported as not found.
     fn find<'c>(&self, catalog: &'c Catalog, id: &str) -> Result<(KeyId, &'c Key), Problem> {
         let no_such = || Problem::new(Code::NoSuchKey, "no key has this id, or it was revoked");
         let id: KeyId = id.trim().parse().map_err(|_| no_such())?;
@@ -198,7 +199,7 @@ impl Authority {
         key.map(|key| (id, key)).ok_or_else(no_such)
     }
 
-    /// Refuses to give rights that the client does not have.
+    /// Fails if `key` has more permissions, higher rate limits or a later expiry than the caller.
     fn may_give(&self, key: &Key) -> Result<(), Problem> {
         may_give(&self.allow, &key.allow).map_err(|grant| forbidden(&grant.to_string()))?;
         if !key.limits.are_within(&self.limits) {
@@ -224,7 +225,7 @@ fn too_long(until_us: u64) -> Problem {
     )
 }
 
-/// A key as JSON, without its secret.
+/// Converts an access key to JSON, without its secret.
 fn describe(id: KeyId, key: &Key, now_us: u64) -> Map<String, Value> {
     let allow: Vec<String> = key.allow.iter().map(Grant::to_string).collect();
     let made_by = match key.made_by {
@@ -247,7 +248,7 @@ fn describe(id: KeyId, key: &Key, now_us: u64) -> Map<String, Value> {
     }
 }
 
-/// `GET` and `POST /v1/access/keys`.
+/// Handles `GET` and `POST /v1/access/keys`.
 async fn all(service: &Node, call: &mut Call<'_>) -> Answer {
     if call.parts.method == Method::POST {
         return make(service, call).await;
@@ -264,8 +265,8 @@ async fn all(service: &Node, call: &mut Call<'_>) -> Answer {
     Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
-/// All keys with the hashes of their secrets, from which the secrets cannot be found. This is for
-/// backups, and so for clients that may read and observe everything.
+/// Lists all access keys with their secret hashes, for a backup. Requires `read` and `observe` on
+/// all tables.
 fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
     call.caller.may(Action::Read, Scope::Everything)?;
     call.caller.may(Action::Observe, Scope::Everything)?;
@@ -279,7 +280,7 @@ fn for_backup(call: &Call<'_>, catalog: &Catalog, now_us: u64) -> Answer {
     Ok(super::super::json(StatusCode::OK, &json!({ "keys": keys })))
 }
 
-/// Makes a key of a backup again. Its holder still has the secret.
+/// Recreates an access key from a backup, so that its existing secret works again.
 async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["timeout_ms"])?;
     let timeout_ms = query.timeout_ms(DEFAULT_CHANGE_TIMEOUT_MS)?;
@@ -315,7 +316,7 @@ async fn bring_back(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     Ok(super::super::json(StatusCode::CREATED, &Value::Object(document)))
 }
 
-/// `GET`, `PUT`, `PATCH` and `DELETE` of `/v1/access/keys/{id}`.
+/// Handles `GET`, `PUT`, `PATCH` and `DELETE /v1/access/keys/{id}`.
 async fn one(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     let id = path::name(id)?.unwrap_or_default();
     match call.parts.method {
@@ -333,7 +334,8 @@ async fn one(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     }
 }
 
-/// Reads the body and identifies the client, since a signature also covers the body.
+/// Reads the request body and then authenticates the caller, because a signature also covers the
+/// body.
 async fn read(service: &Node, call: &mut Call<'_>) -> Result<(Authority, Wanted), Problem> {
     headers::require_content_type(&call.parts.headers, &[headers::JSON])?;
     let body = call.body.read(MAX_BODY_BYTES).await?;
@@ -410,7 +412,7 @@ async fn change(service: &Node, id: &str, call: &mut Call<'_>) -> Answer {
     if let Some(limits) = wanted.limits {
         key.limits = limits.unwrap_or_default();
     }
-    // Rights that stay the same need not be given again.
+    // Check delegation only if the grants, expiry or rate limits change.
     let is_same = |key: &Key| (key.allow.clone(), key.expires_us, key.limits);
     if is_same(&key) != is_same(seen) {
         authority.may_give(&key)?;

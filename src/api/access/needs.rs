@@ -1,4 +1,4 @@
-//! The rights that an endpoint can require.
+//! The permissions that endpoints require.
 
 use std::borrow::Cow;
 
@@ -9,32 +9,32 @@ use super::super::problem::Problem;
 use super::Caller;
 use crate::protocol::access::{Action, Scope};
 
-/// The right that a request needs.
+/// The permission required to call an endpoint.
 pub enum Right {
-    /// No right, or the handler itself checks it.
+    /// The endpoint is public, or its handler does its own authorization.
     None,
-    /// Any key of this cluster. The answer depends on the key.
+    /// Any valid access key. The response depends on the key's permissions.
     Known,
-    /// The right to read or write the item that the path names.
+    /// Read or write permission, depending on the method, for the item in the path.
     Item,
-    /// The right to this action for the table that the path names.
+    /// Permission for this action on the table in the path.
     Table(Action),
-    /// The right to this action for everything.
+    /// Permission for this action on all tables.
     Everything(Action),
-    /// This function checks the right.
+    /// A custom authorization function.
     Checked(fn(&Asked<'_>) -> Result<(), Problem>),
 }
 
-/// The client and the request that are judged.
+/// The caller, method and path parameters on which an authorization decision is based.
 pub struct Asked<'a> {
     caller: &'a Caller<'a>,
     method: &'a Method,
-    /// The segments that [`Endpoint::find`](crate::endpoint::Endpoint::find) returned.
+    /// The path segments captured by [`Endpoint::find`](crate::endpoint::Endpoint::find).
     captured: &'a [&'a str],
 }
 
 impl Right {
-    /// Refuses a request that its client may not make.
+    /// Fails if the caller lacks this permission.
     pub fn check(
         &self,
         caller: &Caller<'_>,
@@ -63,18 +63,18 @@ impl Right {
 }
 
 impl Asked<'_> {
-    /// Whether it is a GET or a HEAD.
+    /// Returns true for GET and HEAD requests.
     pub fn reads(&self) -> bool {
         matches!(*self.method, Method::GET | Method::HEAD)
     }
 
-    /// Whether the request has this method.
+    /// Returns true if the request uses `method`.
     pub fn is(&self, method: &Method) -> bool {
         self.method == method
     }
 
-    /// The bytes of a segment. One that cannot be decoded counts as empty: the handler refuses it
-    /// later, if the client is allowed to get that far.
+    /// Percent-decodes a path parameter. A malformed one is treated as empty; the handler rejects
+    /// it after authorization.
     fn bytes(&self, place: usize) -> Cow<'_, [u8]> {
         let segment = self.captured.get(place).copied().unwrap_or_default();
         path::decode(segment).unwrap_or_default()
@@ -84,18 +84,18 @@ impl Asked<'_> {
         String::from_utf8_lossy(&self.bytes(0)).into_owned()
     }
 
-    /// Refuses the request if its client may not do this with the table that the path names.
+    /// Requires permission for `action` on the table in the path.
     pub fn may(&self, action: Action) -> Result<(), Problem> {
         self.caller.may(action, Scope::Table(&self.name()))
     }
 
-    /// Refuses the request if its client may not do this with everything.
+    /// Requires permission for `action` on all tables.
     pub fn may_everywhere(&self, action: Action) -> Result<(), Problem> {
         self.caller.may(action, Scope::Everything)
     }
 
-    /// Refuses the change of a module, unless the client may define every table that folds with it,
-    /// and at least one table.
+    /// Requires the `define` permission on every table that uses the module, and on at least one
+    /// table.
     pub fn may_define_module(&self) -> Result<(), Problem> {
         let (caller, name) = (self.caller, self.name());
         let catalog = caller.catalog.as_deref();

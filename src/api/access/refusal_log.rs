@@ -1,9 +1,8 @@
-//! Logs that clients are refused, or will be once access is enforced.
+//! Throttles log messages about clients that are rejected, or would be in `enforce` mode.
 //!
-//! Promises: the log of the node that refuses a client says so at once, then once a minute, and in
-//! between at the tenth time, the hundredth and so on; the line has the key's id, or the address if
-//! there is no key; however many clients without a key there are, they take no lines from those
-//! with one.
+//! Guarantees: a client's first rejection is logged immediately, then once a minute, and in between
+//! at each power of ten. Clients are identified by access key id, or by IP address if they have no
+//! key. Anonymous clients have a separate budget, so they cannot crowd out clients with keys.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -11,32 +10,32 @@ use std::sync::{Mutex, PoisonError};
 
 use crate::protocol::access::KeyId;
 
-/// How often the log repeats the same about the same client.
+/// The interval at which the same client and rejection reason are logged again.
 const TELL_EVERY_MS: u64 = 60_000;
-/// How many keys, each with what it lacks, are logged in that time; further ones are not.
+/// Maximum number of (access key, reason) pairs logged per interval.
 const MAX_KEYS_TOLD: usize = 1024;
-/// How many addresses of clients without a key are logged in that time: there may be any number of
-/// them.
+/// Maximum number of (IP address, reason) pairs logged per interval for anonymous clients, whose
+/// number is unbounded.
 const MAX_STRANGERS_TOLD: usize = 64;
 
-/// The client that is logged.
+/// Identifies a rejected client for log throttling.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Party {
-    /// The holder of a key. The key may have ended.
+    /// A client with an access key, which may be expired or revoked.
     Key(KeyId),
-    /// A client without a key, by its address if that is known.
+    /// A client without an access key, identified by its IP address if known.
     Stranger(Option<IpAddr>),
 }
 
-/// A client, and why its requests are refused.
+/// A client and the reason for its rejection.
 type Matter = (Party, &'static str);
 
-/// When the log first mentioned a client, and how often it was refused since.
+/// Counts one client's rejections in the current throttling window.
 #[derive(Clone, Copy, Debug, Default)]
 struct Line {
     since_ms: u64,
     times: u64,
-    /// The value of `times` at the last line.
+    /// The value of `rejections` when the last message was logged.
     told: u64,
 }
 
@@ -45,7 +44,8 @@ impl Line {
         now_ms.saturating_sub(self.since_ms) >= TELL_EVERY_MS
     }
 
-    /// Counts one more refusal. If it is to be logged, returns how many before it were not.
+    /// Records a rejection. Returns the number of suppressed messages if this one should be logged,
+    /// and `None` otherwise.
     fn count(&mut self, now_ms: u64) -> Option<u64> {
         self.times += 1;
         let kept_out = self.times - self.told - 1;
@@ -60,7 +60,7 @@ impl Line {
     }
 }
 
-/// The clients that were logged in the last minute.
+/// Throttles rejection log messages per client and reason.
 #[derive(Debug, Default)]
 pub(super) struct RefusalLog {
     keys: Mutex<BTreeMap<Matter, Line>>,
@@ -68,7 +68,8 @@ pub(super) struct RefusalLog {
 }
 
 impl RefusalLog {
-    /// Whether to log a line about this; if so, how many were left out since the last one.
+    /// Records a rejection. Returns `None` if it should not be logged, or else the number of
+    /// messages suppressed since the last one.
     pub(super) fn due(&self, party: Party, what: &'static str, now_ms: u64) -> Option<u64> {
         let (lines, room) = match party {
             Party::Key(_) => (&self.keys, MAX_KEYS_TOLD),
@@ -102,7 +103,7 @@ mod tests {
         }
         assert_eq!(told.due(shop, "revoked", 60_005), Some(2));
         assert_eq!(told.due(shop, "revoked", 120_005), Some(0));
-        // A client that asks all the time gets lines with growing numbers.
+        // Within one window, the 10th, 100th and 1000th rejections are also logged.
         let lines = (0..1_000).filter_map(|_| told.due(till, "revoked", 7));
         assert_eq!(lines.collect::<Vec<_>>(), [8, 89, 899]);
     }

@@ -1,8 +1,8 @@
-//! Counts what requests use against the limits of their table and key.
+//! Enforces per-table and per-access-key rate limits.
 //!
-//! Promises: a request without limits is only counted for its table; a client that is over a limit
-//! is refused before anything is done, and told when to come again; the size of an answer is
-//! counted after it is known.
+//! Guarantees: a request without limits only updates its table's usage statistics. A request over a
+//! limit is rejected before it has any effect, with `Retry-After`. Response bytes are charged
+//! afterwards, once their size is known.
 
 use std::sync::Arc;
 
@@ -17,24 +17,25 @@ use crate::protocol::access::{Action, KeyId, Limits, Scope};
 use crate::protocol::catalog::Table;
 use crate::protocol::id::TableId;
 
-/// The limits that apply to a client's requests for one table.
+/// The rate limits that apply to one client's requests to one table.
 #[derive(Clone, Debug, Default)]
 pub struct Share {
-    /// None where only the client's own limits apply, whatever the table.
+    /// The table to charge, or `None` if only the access key's limits apply.
     table: Option<(TableId, Arc<str>)>,
-    /// There are at most two.
+    /// The bucket id, limits and display name of the table and of the access key, for each that is
+    /// limited.
     limits: Vec<(ShareId, Limits, String)>,
 }
 
 impl Share {
-    /// The limits of a client at a table.
+    /// Combines the rate limits of the caller's access key and of the table.
     pub fn of(caller: &Caller<'_>, table: &Table) -> Self {
         let mut share = Share::of_table(table);
         share.limits.extend(Share::of_key(caller).limits);
         share
     }
 
-    /// The limits of a table, whichever client asks.
+    /// Returns the table's rate limits, which all clients share.
     pub fn of_table(table: &Table) -> Self {
         let limits = table.definition.limits;
         let limited = || {
@@ -47,7 +48,7 @@ impl Share {
         }
     }
 
-    /// The limits of a client, whatever the table.
+    /// Returns the rate limits of the caller's access key, which span all tables.
     pub fn of_key(caller: &Caller<'_>) -> Self {
         let limited = |(id, limits): (KeyId, Limits)| {
             let name = format!("the key {id}");
@@ -56,9 +57,9 @@ impl Share {
         Share { table: None, limits: caller.limits().map(limited).into_iter().collect() }
     }
 
-    /// The limits of background work like a backup: only those of the client's key, and not those
-    /// of the table. For this the client needs the rights that a backup needs, or the right to
-    /// change the table's limits; otherwise it counts as an ordinary client, whatever it asks for.
+    /// Returns the rate limits for background work such as a backup. The table's limits are waived
+    /// if the caller has backup permissions (`read` and `observe`) or may change those limits
+    /// (`define`). The access key's limits always apply.
     pub fn of_upkeep(caller: &Caller<'_>, table: &Table) -> Self {
         let may = |action| caller.is_allowed(action, Scope::Table(&table.name));
         let mut share = Share::of(caller, table);
@@ -72,12 +73,12 @@ impl Share {
         self.limits.iter().map(move |(id, limits, _)| (*id, *limits, usage))
     }
 
-    /// Admits a request that uses this.
+    /// Charges `usage`, or fails with 429 if a rate limit is exceeded.
     pub fn admit(&self, service: &Node, usage: Usage) -> Result<(), Problem> {
         admit(service, &[(self, usage)])
     }
 
-    /// Whether there are no limits.
+    /// Returns true if no rate limit applies.
     pub fn is_free(&self) -> bool {
         self.limits.is_empty()
     }
@@ -88,7 +89,7 @@ impl Share {
         }
     }
 
-    /// Counts what the request used beyond what it was admitted for.
+    /// Charges additional usage that was not known when the request was admitted.
     pub fn charge(&self, service: &Node, usage: Usage) {
         if usage.reads + usage.writes > 0 {
             self.count(service, usage);
@@ -99,7 +100,7 @@ impl Share {
     }
 }
 
-/// The usage of requests.
+/// The rate limit cost of each kind of request.
 pub mod usage {
     use http_body_util::Full;
     use hyper::Response;
@@ -107,26 +108,26 @@ pub mod usage {
 
     use super::Usage;
 
-    /// A read of an item of unknown size.
+    /// The cost of reading one item, excluding its size, which is charged later.
     pub const READ: Usage = Usage { reads: 1, writes: 0, bytes: 0 };
 
-    /// A write of an item with this many bytes.
+    /// Returns the cost of writing one item of `bytes` bytes.
     pub fn of_write(bytes: usize) -> Usage {
         Usage { reads: 0, writes: 1, bytes: bytes as u64 }
     }
 
-    /// What a page contains beyond the single item that it was admitted for.
+    /// Returns the cost of a result page, minus the one read charged on admission.
     pub fn of_page(items: usize, bytes: usize) -> Usage {
         Usage { reads: (items as u64).saturating_sub(1), writes: 0, bytes: bytes as u64 }
     }
 
-    /// The bytes in the answer to a read.
+    /// Returns the byte cost of a read's response body.
     pub fn of_answer(answer: &Response<Full<Bytes>>) -> Usage {
         Usage { bytes: answer.body().size_hint().exact().unwrap_or(0), ..Usage::default() }
     }
 }
 
-/// Admits a request under several shares, or refuses it without counting anything.
+/// Charges several rate limit scopes atomically. Fails without charging any if a limit is exceeded.
 pub fn admit(service: &Node, all: &[(&Share, Usage)]) -> Result<(), Problem> {
     let wanted: Vec<Wanted> = all.iter().flat_map(|(share, usage)| share.wanted(*usage)).collect();
     if !wanted.is_empty() {

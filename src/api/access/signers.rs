@@ -1,7 +1,8 @@
-//! Clients that prove their key with a signature, as those of the DynamoDB API do, and the secrets for that.
+//! Signing secrets for clients that authenticate with request signatures, as DynamoDB clients do.
 //!
-//! Promises: a key counts the same whichever way it is proven; when the cluster's secret is exchanged, the
-//! secrets of such keys are encrypted under the new one within seconds of its first appearing.
+//! Guarantees: an access key has the same permissions whether it is used as a bearer token or to
+//! sign requests. When the cluster secret is rotated, signing secrets are re-encrypted under the
+//! new one within seconds.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -12,24 +13,24 @@ use crate::protocol::access::{Key, KeyId, Mode, Pad, Secret};
 use crate::protocol::catalog::CatalogChange;
 use crate::secret::{Secrets, Shared};
 
-/// How often a node looks whether secrets have to be encrypted anew.
+/// How often a node checks whether signing secrets need to be re-encrypted.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long the others may take to hear of that, in milliseconds. Gossip brings it later otherwise.
+/// Timeout for publishing a re-encrypted secret to peers. Peers that miss it get it through gossip.
 const SPREAD_MS: u64 = 2_000;
 
-/// What encrypts the secret of this key under each line of the cluster's secret.
+/// Derives the pads that encrypt an access key's signing secret, one for each cluster secret.
 pub(super) fn pads(secrets: &Secrets, id: KeyId) -> Vec<Pad> {
     let pads = secrets.prove(&[b"kinfold signing secret", &id.0]);
     secrets.marks().into_iter().zip(pads).collect()
 }
 
 impl<'a> Caller<'a> {
-    /// Whether a client that is not known is refused.
+    /// Returns true if unauthenticated clients are rejected.
     pub fn is_enforced(&self) -> bool {
         self.guard.mode == Mode::Enforce
     }
 
-    /// The id of the client's key, if it has proven one.
+    /// Returns the id of the caller's access key, or `None` if it did not authenticate with one.
     pub fn key_id(&self) -> Option<KeyId> {
         match self.who {
             Who::Key(id) => Some(id),
@@ -37,13 +38,15 @@ impl<'a> Caller<'a> {
         }
     }
 
-    /// The secret with which the holder of this key signs; none if there is no such key, or it cannot sign.
+    /// Decrypts an access key's signing secret. Returns `None` if the key does not exist or has no
+    /// usable signing secret.
     pub fn signing_secret(&self, id: KeyId) -> Option<Secret> {
         let sealed = self.catalog.as_ref()?.key(id)?.signing.as_ref()?;
         sealed.open(&pads(&self.guard.secrets.as_ref()?.get(), id))
     }
 
-    /// The same client, now that its signature has turned out to be that of this key.
+    /// Returns this caller authenticated as key `id`. The request signature must already have been
+    /// verified.
     pub fn signed_by(&self, id: KeyId, service: &Node) -> Caller<'a> {
         let catalog = self.catalog.clone();
         let who = catalog.as_deref().map(|catalog| holder(catalog, id, || service.shared_us()));
@@ -57,9 +60,11 @@ impl<'a> Caller<'a> {
     }
 }
 
-/// Keeps the secrets of keys encrypted under the cluster's present secret, until the node is dropped.
+/// Re-encrypts signing secrets whenever the cluster secret is rotated. Runs until the node is
+/// dropped.
 pub async fn renew(node: Weak<Node>, secrets: Shared) {
-    // The lines here and everywhere, and the catalog, for which nothing is left to do.
+    // The local and cluster-wide secret fingerprints and the catalog from the last successful pass,
+    // used to skip unchanged passes.
     let mut done = None;
     loop {
         tokio::time::sleep(LOOK).await;

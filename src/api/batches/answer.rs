@@ -1,4 +1,4 @@
-//! The answers to a batch's requests, each with the content that a single request would have got.
+//! Builds the per-request responses of a batch, with the same content as for single requests.
 
 use hyper::Method;
 use serde::Serialize;
@@ -13,16 +13,16 @@ use crate::protocol::context::Context;
 use crate::protocol::message::{Refusal, Response};
 use crate::protocol::strict::request::{Response as StrictResponse, Verdict, Version};
 
-/// What the node said to a request.
+/// The node's result for one request in a batch.
 pub enum Told {
     Eventual(Response),
     Strict(StrictResponse, Wish),
 }
 
-/// One answer.
+/// The client-facing response to one request in a batch.
 pub struct Answer<'a> {
     pub has_failed: bool,
-    /// Whether something was stored, or may have been.
+    /// Whether a write was applied or may have been.
     pub has_written: bool,
     shown: Shown<'a>,
 }
@@ -35,7 +35,8 @@ enum Shown<'a> {
 }
 
 impl<'a> Answer<'a> {
-    /// The answer to a request. `is_late` when the batch's time is over.
+    /// Converts the node's result to a response. `timed_out` is true if the batch's timeout has
+    /// expired.
     pub fn new(one: &Checked, told: &'a Told, is_late: bool) -> Self {
         match told {
             Told::Eventual(told) => Self::eventual(one, told, is_late),
@@ -47,7 +48,7 @@ impl<'a> Answer<'a> {
         if let (Verb::Check, StrictResponse::Written { verdict, .. }) = (one.verb, told)
             && *verdict == (Verdict::Done { version: Version(0) })
         {
-            // There is no item, as the client wants it.
+            // The check passed: the item does not exist, as the client required.
             let mut item = Item::default();
             item.status = Some(204);
             return Answer {
@@ -101,7 +102,7 @@ impl<'a> Answer<'a> {
             Response::Siblings { .. } => return Self::absent(one, None),
             Response::Absent { context } => return Self::absent(one, context.as_ref()),
             Response::Refused(refusal) => return Self::refused(one, refusal, is_late),
-            // Requests of a batch cannot ask for explanations.
+            // Batch requests cannot use `explain`, so just unwrap the result.
             Response::Explained(explained) => return Self::eventual(one, &explained.told, is_late),
         };
         item.status = Some(status);
@@ -112,7 +113,7 @@ impl<'a> Answer<'a> {
         }
     }
 
-    /// The answer when there is no value: a get and a delete may find none, and a module may fold a
+    /// Builds the response for an absent item: a get or delete found nothing, or a module merged a
     /// write into a deletion.
     fn absent(one: &Checked, context: Option<&Context>) -> Self {
         let context = context.map(|context| token::of_read(&one.key, context));
@@ -145,7 +146,7 @@ impl<'a> Answer<'a> {
         )
     }
 
-    /// The answer when the batch's time ended before this request's turn came.
+    /// Builds the response for a request that had not started when the batch timed out.
     pub fn not_begun(one: &Checked) -> Self {
         let late = Problem::new(
             Code::QuorumUnmetOfWrite,
@@ -155,7 +156,8 @@ impl<'a> Answer<'a> {
         Self::problem(one, late)
     }
 
-    /// The answer to a part of a transaction that was not done because of others.
+    /// Builds the response for a request that was aborted because another request in its
+    /// transaction was rejected.
     pub fn not_done(one: &Checked) -> Self {
         let problem = Problem::new(
             Code::NotDone,
@@ -164,7 +166,7 @@ impl<'a> Answer<'a> {
         Self::problem(one, problem)
     }
 
-    /// The answer when there was no room for the item, which is a heavy one.
+    /// Builds the response for a large item that did not fit in the node's memory budget.
     pub fn without_room(one: &Checked) -> Self {
         let problem = Problem::new(
             Code::Overloaded,
@@ -174,7 +176,7 @@ impl<'a> Answer<'a> {
         Self::problem(one, problem)
     }
 
-    /// The answer when the whole answer has no room for this one.
+    /// Builds the response for an item that would exceed the batch's response size limit.
     pub fn too_large(one: &Checked) -> Self {
         let problem = Problem::new(
             Code::AnswerTooLarge,
@@ -187,7 +189,8 @@ impl<'a> Answer<'a> {
         Self::problem(one, problem)
     }
 
-    /// The answer without the value that a write would return: the write itself succeeded.
+    /// Builds the response for a successful write whose resulting value does not fit in the batch
+    /// response.
     pub fn without_value(one: &Checked, told: &Told) -> Self {
         let context = match told {
             Told::Eventual(Response::Value(value)) => &value.context,
@@ -197,7 +200,7 @@ impl<'a> Answer<'a> {
         Self::absent(one, Some(context))
     }
 
-    /// The answer to a request that failed.
+    /// Builds the response for a failed request.
     pub fn problem(one: &Checked, problem: Problem) -> Self {
         let problem = match one.verb {
             Verb::Get | Verb::Check => problem,
@@ -210,7 +213,7 @@ impl<'a> Answer<'a> {
         Answer { has_failed: true, has_written, shown: Shown::Problem(shown) }
     }
 
-    /// The answer as JSON.
+    /// Serializes the response as JSON.
     pub fn text(&self) -> Vec<u8> {
         in_json::write(&self.shown, 1)
     }

@@ -1,4 +1,4 @@
-//! The requests of a batch: read from its body, and checked against the tables' definitions.
+//! Parses the requests in a batch and validates them against the table definitions.
 
 mod strict;
 
@@ -29,20 +29,21 @@ use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::message::{Ask, ItemRequest};
 use crate::protocol::once::Once;
 
-/// The form of the whole body, for error messages.
+/// A description of the expected request body, appended to error messages.
 const SHAPE: &str = "the body is {\"requests\": [{\"get\": {\"table\": …, \"partition_key\": …}}, …]}, \
     with get, put, delete and operation";
 
-/// What the requests come in.
+/// Whether a list of requests is a batch or a transaction.
 #[derive(Clone, Copy)]
 pub enum Form<'a> {
-    /// Each on its own.
+    /// The requests succeed or fail independently.
     Batch,
-    /// All or none of them, with this idempotency key.
+    /// The requests are applied atomically, under this optional idempotency key.
     Transaction(Option<&'a str>),
 }
 
-/// The body. Its requests are still text, so that an error can name the one that it is about.
+/// The body of a batch. Its requests stay raw JSON, so that a parse error can name the request's
+/// index.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Requests<'a> {
@@ -50,7 +51,7 @@ pub struct Requests<'a> {
     requests: Bounded<'a>,
 }
 
-/// The requests: as many as a batch may have, and at most one more.
+/// A list of raw requests whose deserialization fails as soon as it exceeds the batch limit.
 struct Bounded<'a>(Vec<&'a RawValue>);
 
 impl<'de: 'a, 'a> Deserialize<'de> for Bounded<'a> {
@@ -84,7 +85,7 @@ impl<'de: 'a, 'a> Deserialize<'de> for Bounded<'a> {
     }
 }
 
-/// One request.
+/// One request in a batch or transaction.
 #[derive(Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Request<'a> {
@@ -93,11 +94,11 @@ enum Request<'a> {
     Put(Fields<'a>),
     Delete(Fields<'a>),
     Operation(Fields<'a>),
-    /// In transactions only.
+    /// A condition check without a write. Allowed only in transactions.
     Check(Fields<'a>),
 }
 
-/// All fields that requests can have. A later check finds out whether they fit together.
+/// The union of the fields of all request kinds. Their combination is validated after parsing.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Fields<'a> {
@@ -111,7 +112,7 @@ struct Fields<'a> {
     sort_key: Option<Cow<'a, str>>,
     #[serde(borrow)]
     sort_key_base64: Option<Cow<'a, str>>,
-    /// `null` counts as a value.
+    /// The JSON value to write. An explicit `null` is a value, unlike an absent field.
     #[serde(borrow, default, deserialize_with = "even_null")]
     value: Option<&'a RawValue>,
     #[serde(borrow)]
@@ -142,7 +143,7 @@ fn even_null<'de, D: Deserializer<'de>>(
     Deserialize::deserialize(deserializer).map(Some)
 }
 
-/// A number of replicas: `2`, `"2"`, `"quorum"` or `"all"`.
+/// A read or write quorum: `2`, `"2"`, `"quorum"` or `"all"`.
 struct Count(String);
 
 impl<'de> Deserialize<'de> for Count {
@@ -160,7 +161,7 @@ impl<'de> Deserialize<'de> for Count {
     }
 }
 
-/// The kind of a request. The answer depends on it.
+/// The kind of a request in a batch.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Verb {
     Get,
@@ -170,7 +171,7 @@ pub enum Verb {
     Check,
 }
 
-/// A checked request.
+/// A batch request that has passed validation and authorization.
 pub struct Checked {
     pub verb: Verb,
     /// Whether the client may see the resulting value.
@@ -180,10 +181,10 @@ pub struct Checked {
     pub asked: Asked,
 }
 
-/// What the node is asked. The timeouts are set when the request is carried out.
+/// The request to submit to the node. Its timeout is set at execution.
 pub enum Asked {
     Eventual(ItemRequest),
-    /// Of a strict table, with what the client wants of the present item.
+    /// A request to a strict table, with the client's precondition.
     Strict(StrictItem, Wish),
 }
 
@@ -192,7 +193,7 @@ fn refused(why: impl fmt::Display) -> Problem {
 }
 
 impl<'a> Requests<'a> {
-    /// Reads a body.
+    /// Parses a batch body. Fails if it contains no requests.
     pub fn parse(body: &'a str) -> Result<Self, Problem> {
         let requests: Requests<'a> = serde_json::from_str(body).map_err(refused)?;
         if requests.requests.0.is_empty() {
@@ -201,7 +202,7 @@ impl<'a> Requests<'a> {
         Ok(requests)
     }
 
-    /// Checks all requests. If this fails, nothing has been done.
+    /// Validates and authorizes all requests, without executing any.
     pub fn check(
         &self,
         service: &Node,
@@ -227,8 +228,8 @@ impl<'a> Requests<'a> {
         Ok(checked)
     }
 
-    /// The refusal of the batch. A client that lacks a grant for any of its requests learns only
-    /// that.
+    /// Returns an authorization error if any request in the batch has one, and otherwise `problem`.
+    /// Unauthorized clients thus learn nothing else.
     fn unless_forbidden(&self, caller: &Caller<'_>, problem: Problem) -> Problem {
         if caller.is_anyone() {
             return problem;
@@ -302,7 +303,7 @@ fn check(
 }
 
 impl Checked {
-    /// Refuses to call a write done if another table has taken the place of its own meanwhile.
+    /// Fails a write if its table was replaced while the write was in flight.
     pub fn still(&self, service: &Node) -> Result<(), Problem> {
         match self.verb {
             Verb::Get => Ok(()),
@@ -322,7 +323,8 @@ impl Request<'_> {
         }
     }
 
-    /// Takes the name of the whole transaction, or refuses what goes in transactions alone.
+    /// Copies the transaction's idempotency key to this request, or rejects a `check` outside a
+    /// transaction.
     fn fit(&mut self, form: Form<'_>) -> Result<(), Problem> {
         let name = match form {
             Form::Transaction(name) => name,
@@ -345,24 +347,25 @@ impl Request<'_> {
                  Idempotency-Key",
             ));
         }
-        // Each write is hashed under this name, and the transaction is what they are together.
+        // Each write is hashed with the shared idempotency key, and the hashes together identify
+        // the transaction.
         fields.idempotency_key = name.filter(|_| !is_get).map(|name| name.to_owned().into());
         Ok(())
     }
 }
 
 impl Verb {
-    /// Whether the item has a value after it.
+    /// Returns false for a delete, which leaves no value.
     pub fn has_value(self) -> bool {
         self != Verb::Delete
     }
 
-    /// Whether it changes nothing.
+    /// Returns true for requests that do not modify the item.
     pub fn reads(self) -> bool {
         matches!(self, Verb::Get | Verb::Check)
     }
 
-    /// The action that a key must allow for it.
+    /// Returns the permission that this kind of request requires.
     fn action(self) -> Action {
         match self {
             Verb::Get | Verb::Check => Action::Read,
@@ -385,7 +388,7 @@ impl Fields<'_> {
         Scope::Items(&self.table, partition_key)
     }
 
-    /// Refuses fields that do not fit a request of this kind.
+    /// Rejects fields that do not apply to this kind of request.
     fn refuse_others(&self, verb: Verb) -> Result<(), Problem> {
         let writes = verb != Verb::Get;
         let takes_context = matches!(verb, Verb::Put | Verb::Delete | Verb::Check);
@@ -417,7 +420,7 @@ impl Fields<'_> {
         }
     }
 
-    /// The request for an item of an eventual table.
+    /// Builds the node request for an item in an eventual table.
     fn eventual(
         &self,
         service: &Node,
@@ -449,7 +452,7 @@ impl Fields<'_> {
         }))
     }
 
-    /// The value of a put, with its content type.
+    /// Decodes and validates a put's value and content type.
     fn put_value(&self, table: &Table) -> Result<(Bytes, String), Problem> {
         taking::values(table)?;
         let (value, content_type) = in_json::value_in(
@@ -471,8 +474,8 @@ impl Fields<'_> {
         Ok(operation)
     }
 
-    /// The request for the item, with its idempotency key. Both are the same as those of a single
-    /// request, so that the write can be sent again either way.
+    /// Builds the item operation and its idempotency record. Both match those of the equivalent
+    /// single request, so a write can be retried in either form.
     fn ask(
         &self,
         verb: Verb,
@@ -505,7 +508,7 @@ impl Fields<'_> {
     }
 }
 
-/// Refuses a value or an operation that is too large for the table.
+/// Rejects a value or operation that exceeds the table's `max_value_bytes`.
 fn check_size(table: &Table, value: &Bytes) -> Result<(), Problem> {
     let most = table.definition.max_value_bytes;
     match value.len() as u64 > most {
@@ -524,8 +527,8 @@ impl From<String> for Problem {
 }
 
 impl Problem {
-    /// Makes the refusal of a whole batch out of that of one request: 400, unless the node cannot
-    /// decide yet.
+    /// Converts one request's error into an error for the entire batch. Most codes become
+    /// `bad_request`; access, availability and some validation codes are kept.
     fn of_request(self, at: usize) -> Problem {
         let keeps = matches!(
             self.code(),

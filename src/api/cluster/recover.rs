@@ -1,4 +1,4 @@
-//! `POST /v1/cluster/recover`: the cluster goes on without nodes that are gone for good.
+//! `POST /v1/cluster/recover`: forces a reconfiguration without permanently lost nodes.
 
 use hyper::StatusCode;
 use serde_json::{Value, json};
@@ -12,7 +12,7 @@ use crate::node::Node;
 use crate::protocol::access::Action;
 
 impl Endpoint {
-    /// Goes on without lost nodes, also if they were the majority.
+    /// Removes permanently lost nodes, even if they formed a majority.
     pub const RECOVER: Self = Endpoint {
         methods: "POST",
         about: About::Cluster,
@@ -63,7 +63,7 @@ impl Endpoint {
     };
 }
 
-/// `POST /v1/cluster/recover?lost=a,b`.
+/// Handles `POST /v1/cluster/recover?lost=a,b`.
 async fn recover(service: &Node, call: &Call<'_>) -> Answer {
     let query = Query::parse(call.parts.uri.query(), &["lost"])?;
     let lost = query.get("lost").unwrap_or_default().split(',');

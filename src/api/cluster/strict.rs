@@ -1,7 +1,7 @@
-//! How strict tables are, for `GET /v1/cluster`: in words for people, and in figures for scripts.
+//! Reports the health of strict tables in `GET /v1/cluster`, as warnings and as structured data.
 //!
-//! Promises: a cluster without strict tables shows nothing of them; while nothing is wrong, there are
-//! no words.
+//! Guarantees: the section is absent if there are no strict tables, and has no warnings while they
+//! are healthy.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -10,10 +10,11 @@ use serde_json::{Value, json};
 
 use crate::node::{Lacking, StrictView};
 
-/// How many runs of partitions a sentence lists before it only counts them.
+/// Maximum number of partition ranges listed in a warning. The remaining partitions are only
+/// counted.
 const LISTED_RUNS: usize = 8;
 
-/// The view as JSON.
+/// Converts the strict tables' status to JSON.
 pub fn document(view: &StrictView) -> Value {
     let lacking = |lacking: &Lacking| {
         let names = |nodes: &BTreeSet<Arc<str>>| -> Vec<Value> {
@@ -32,7 +33,7 @@ pub fn document(view: &StrictView) -> Value {
     })
 }
 
-/// What an operator should know, a sentence for each trouble.
+/// Returns one operator-facing warning per problem.
 fn words(view: &StrictView) -> Vec<String> {
     let mut words = Vec::new();
     if let Some(why) = &view.not_ready {
@@ -68,7 +69,7 @@ fn words(view: &StrictView) -> Vec<String> {
     words
 }
 
-/// Which nodes are to blame, after a colon.
+/// Formats the down and empty nodes as a warning's suffix, starting with a colon.
 fn nodes(lacking: &Lacking, empty: &str) -> String {
     let named = |nodes: &BTreeSet<Arc<str>>, what: &str| {
         let names: Vec<&str> = nodes.iter().map(|node| &**node).collect();
@@ -86,7 +87,7 @@ fn nodes(lacking: &Lacking, empty: &str) -> String {
     }
 }
 
-/// What an operator should know after a recovery.
+/// Describes which partitions may have lost writes in a forced reconfiguration.
 pub fn recovered(anew: &[u32]) -> String {
     match anew.is_empty() {
         true => "strict tables had lost no majority, and lack nothing".to_owned(),
@@ -96,7 +97,7 @@ pub fn recovered(anew: &[u32]) -> String {
     }
 }
 
-/// Partitions in their order, like `partitions 0-3 and 7`.
+/// Formats sorted partition ids as ranges, such as `partitions 0-3, 7`.
 fn partitions(of: &[u32]) -> String {
     let runs: Vec<&[u32]> = of.chunk_by(|one, next| one + 1 == *next).collect();
     let listed = runs.iter().take(LISTED_RUNS).map(|run| match run {

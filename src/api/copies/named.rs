@@ -1,7 +1,7 @@
-//! Stored items by their keys, for `kinfold table copy`: it looks at what changed, and compares.
+//! Reads raw items by key, which `kinfold table copy` uses to compare changed items.
 //!
-//! Promises: the answer has a piece for each item that was asked for, in the same order, up to the
-//! one with which it becomes long; an item that is not there comes with the state of nothing.
+//! Guarantees: the response has one record per requested key, in order, until it reaches its size
+//! limit. A missing item is returned with the empty state hash.
 
 use std::sync::Arc;
 
@@ -24,10 +24,10 @@ use crate::protocol::strict::request::{
 use crate::query::{Query, Quorum};
 use crate::{Answer, Call};
 
-/// The answer ends after this many bytes.
+/// No more items are added once the response reaches this size.
 const MAX_ANSWER_BYTES: usize = 4 << 20;
 
-/// The items that a body names, if that is what it does.
+/// Returns the keys listed in a request body, or `None` if it is empty or contains other records.
 pub fn keys(body: &[Piece]) -> Option<Vec<&ItemKey>> {
     let named = body.iter().map(|piece| match piece {
         Piece::State(key, _) => Some(key),
@@ -36,7 +36,7 @@ pub fn keys(body: &[Piece]) -> Option<Vec<&ItemKey>> {
     named.collect::<Option<Vec<_>>>().filter(|keys| !keys.is_empty())
 }
 
-/// Reads these items. Their keys have no table id yet.
+/// Reads the items with the given keys, which do not include a table id.
 pub async fn read(
     service: &Node,
     table: &Arc<Table>,
@@ -97,7 +97,8 @@ async fn eventual(
     sets.collect()
 }
 
-/// A read of an item in a strict table does not give what its data type works on, but a list can.
+/// Reads items from a strict table with one-item scans, because a get would return a data type's
+/// rendered view instead of its raw state.
 async fn strict(
     service: &Node,
     table: &Table,
@@ -127,7 +128,7 @@ async fn strict(
     let told = service.stricts(keys.iter().map(ask).collect()).await;
     let sets = keys.iter().zip(told).map(|(key, told)| match told {
         StrictResponse::Listed(listed) => {
-            // The first of these keys is the item's own, if that is there.
+            // If the item exists, it is the first result of the prefix scan.
             let first = listed.items.into_iter().next();
             let own = first.filter(|(found, _)| key_of(found) == **key);
             Ok(own.map(|(_, item)| forms::set(&item)))

@@ -1,4 +1,4 @@
-//! The endpoint of dry runs, see `dry_run.rs`.
+//! The route and OpenAPI definition for dry runs.
 
 use super::handle;
 use crate::access::Right;
@@ -6,7 +6,7 @@ use crate::endpoint::{About, Endpoint, Handler};
 use crate::protocol::access::Action;
 
 impl Endpoint {
-    /// What a module would make of what a table stores.
+    /// Runs a candidate module on a table's stored items without changing them.
     pub const DRY_RUN: Self = Endpoint {
         methods: "POST",
         about: About::Cluster,

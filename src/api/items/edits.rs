@@ -1,7 +1,8 @@
-//! Writes to a data type that is edited: a PUT of a changed copy, and an operation with a context.
+//! Writes to editable data types such as text and lists: a PUT of a modified copy, or an operation
+//! with a causal context.
 //!
-//! Promises: a 204 has the context of the client's own copy, whole; a view comes with the context
-//! of that view.
+//! Guarantees: a 204 response carries the complete context of the client's own copy. A response
+//! with a view carries that view's context.
 
 use std::sync::Arc;
 
@@ -18,7 +19,8 @@ use crate::protocol::id::ItemKey;
 use crate::protocol::message::{Ask, Response as NodeResponse};
 use crate::{Answer, Body, Call, headers, token};
 
-/// What a PUT of this value and content type asks of a table.
+/// Builds the item operation for a PUT: an edit for an editable data type, and otherwise a plain
+/// put.
 pub fn put(
     table: &Table,
     (value, content_type): (Bytes, Arc<str>),
@@ -31,7 +33,8 @@ pub fn put(
     }
 }
 
-/// What an operation asks of a table. Without a context it is about the item as the node finds it.
+/// Builds the item operation for a POST. Without a causal context, it applies to the item's current
+/// state.
 pub fn operation(table: &Table, operation: Bytes, client: Option<Context>, is_brief: bool) -> Ask {
     match client.filter(|_| table.is_edited()) {
         Some(client) => Ask::Edit(Edit { body: operation, is_whole: false, client, is_brief }),
@@ -39,8 +42,8 @@ pub fn operation(table: &Table, operation: Bytes, client: Option<Context>, is_br
     }
 }
 
-/// The token of a client's own copy. That of a plain write may leave out dots, whose letters the next edit
-/// would insert again.
+/// Encodes the complete causal context of the client's copy. A plain write's token may omit dots,
+/// which would make the next edit insert their characters again.
 pub fn token_after(key: &ItemKey, context: &Context) -> Result<String, Problem> {
     if context.is_empty() {
         let detail = "an earlier attempt has stored this edit, and others have written since: do not \
@@ -50,8 +53,8 @@ pub fn token_after(key: &ItemKey, context: &Context) -> Result<String, Problem> 
     Ok(token::of_read(key, context))
 }
 
-/// Turns the node's answer to an edit into an HTTP response. `preference` is what the client asked for
-/// instead of the usual answer.
+/// Converts the result of an edit to an HTTP response. `preference` is echoed in
+/// `Preference-Applied`.
 pub(super) fn answer(
     target: &Target<'_>,
     call: &Call<'_>,

@@ -1,15 +1,15 @@
-//! The endpoint of items and of operations on them, see `items.rs`.
+//! Routes and OpenAPI definitions for items and their operations.
 
 use crate::access::Right;
 use crate::endpoint::{About, Endpoint, Handler};
 
 impl Endpoint {
-    /// Items, and operations on them.
+    /// Reads, writes and deletes single items, and applies operations to them.
     pub const ITEMS: Self = Endpoint {
         methods: "GET, HEAD, PUT, DELETE, POST",
         about: About::Items,
         right: Right::Item,
-        // This is for methods that items do not have.
+        // Used only for unsupported methods; other item requests are labelled by method.
         metric: "unknown",
         handler: Handler::Item,
         paths: &[

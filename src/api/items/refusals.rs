@@ -1,4 +1,4 @@
-//! Refuses headers that a node would have to ignore.
+//! Rejects request headers that kinfold cannot honour and must not silently ignore.
 
 use hyper::HeaderMap;
 use hyper::header::{
@@ -8,7 +8,7 @@ use hyper::header::{
 use super::super::headers::{self, RequestHeaders};
 use super::super::problem::{Code, Problem};
 
-/// Refuses preconditions, since they cannot be guaranteed and must not be ignored.
+/// Rejects the given precondition headers, which eventual tables cannot enforce.
 pub fn refuse_preconditions(
     said: RequestHeaders,
     request: &HeaderMap,
@@ -31,7 +31,8 @@ pub fn refuse_conditional_write(said: RequestHeaders, request: &HeaderMap) -> Re
     refuse_preconditions(said, request, &[IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE])
 }
 
-/// Refuses headers that change the meaning of the bytes and would not be stored.
+/// Rejects `Content-Range` and `Content-Encoding`, which change the meaning of the body but would
+/// not be stored.
 pub fn refuse_partial_content(said: RequestHeaders, request: &HeaderMap) -> Result<(), Problem> {
     if !said.has(RequestHeaders::CODING_OR_RANGE) {
         return Ok(());

@@ -1,4 +1,4 @@
-//! What clients are told when a change of tables, modules, keys or members is refused.
+//! Maps errors from table, module, access key and membership changes to HTTP errors.
 
 use serde_json::json;
 

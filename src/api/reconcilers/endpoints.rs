@@ -1,4 +1,4 @@
-//! The endpoints of reconcilers, see `reconcilers.rs`.
+//! Routes and OpenAPI definitions for reconcilers.
 
 use std::future::ready;
 
@@ -8,7 +8,7 @@ use crate::endpoint::{About, Endpoint, Handler, READ, whole};
 use crate::protocol::access::Action;
 
 impl Endpoint {
-    /// All reconcilers.
+    /// Lists all reconcilers.
     pub const RECONCILERS: Self = Endpoint {
         methods: READ,
         about: About::Cluster,
@@ -38,7 +38,7 @@ impl Endpoint {
         )],
     };
 
-    /// A reconciler and its modules.
+    /// Reads, uploads or deletes a reconciler.
     pub const RECONCILER: Self = Endpoint {
         methods: "GET, HEAD, PUT, DELETE",
         about: About::Cluster,
@@ -231,7 +231,7 @@ impl Endpoint {
         )],
     };
 
-    /// Goes back to an earlier module.
+    /// Rolls a reconciler back to an earlier module version.
     pub const ROLLBACK: Self = Endpoint {
         methods: "POST",
         about: About::Cluster,

@@ -1,8 +1,8 @@
-//! Turns a node's responses about strict items into HTTP.
+//! Converts the results of strict table requests to HTTP responses.
 //!
-//! Promises: every success has the item's version, as `Kinfold-Version` and as `ETag`; a refusal for
-//! a condition has those of the present item, if there is one; every answer that tells what the item
-//! is has a context for the next write.
+//! Guarantees: every success carries the item's version in `Kinfold-Version` and `ETag`. A failed
+//! precondition carries the current item's version, if it exists. Every response that reveals the
+//! item's state includes a context for the next write.
 
 use std::sync::Arc;
 
@@ -50,7 +50,7 @@ impl From<Refusal> for Problem {
     }
 }
 
-/// Gives an answer the version and the context of the item as it is now.
+/// Sets the `ETag`, version and context headers for the item's current state.
 fn tell(fields: &mut HeaderMap, target: &Target<'_>, version: Version, is_there: bool) {
     fields.reserve(headers::USUAL);
     let tag = EntityTag::of_version(&target.key, version);
@@ -61,7 +61,7 @@ fn tell(fields: &mut HeaderMap, target: &Target<'_>, version: Version, is_there:
     fields.insert(headers::CONTEXT, token);
 }
 
-/// The answer to a GET.
+/// Builds the response to a GET, evaluating `If-Match` and `If-None-Match`.
 pub fn to_read(
     target: &Target<'_>,
     call: &Call<'_>,
@@ -108,8 +108,8 @@ pub fn to_read(
     Ok(response)
 }
 
-/// The answer to a PUT or DELETE. `shown` is the value that was written, if the client wants to see
-/// it.
+/// Builds the response to a write. `returned_value` is the written value, if the client requested
+/// it back.
 pub fn to_write(
     target: &Target<'_>,
     call: &Call<'_>,
@@ -126,7 +126,7 @@ pub fn to_write(
     match verdict {
         Verdict::Done { version } => {
             let is_preferred = shown.is_some();
-            // An operation shows what it came to, if the client may read that.
+            // An operation returns the resulting value if the client may read it.
             let made = present.filter(|_| target.may_read(call));
             let shown = shown.or(made.map(|item| (item.value, item.content_type)));
             let mut response = written(target, version, is_there, shown);
@@ -156,7 +156,7 @@ pub fn to_write(
     }
 }
 
-/// The answer to a write that is done; with the value, if the client gets to see it.
+/// Builds the response to a successful write: 200 with `returned_value`, or 204 without it.
 fn written(
     target: &Target<'_>,
     version: Version,
@@ -177,7 +177,7 @@ fn written(
     response
 }
 
-/// The refusal of an operation, in the module's words.
+/// Builds the error for an operation that the module rejected, with the module's reason.
 fn not_operated(why: &str, is_wrong: bool) -> Problem {
     match is_wrong {
         true => Problem::new(Code::BadOperation, why),
@@ -185,7 +185,7 @@ fn not_operated(why: &str, is_wrong: bool) -> Problem {
     }
 }
 
-/// What a client is told of an operation whose item it may not read.
+/// Strips the value from a write's result, for a client without read permission.
 pub fn without_view(told: NodeResponse) -> NodeResponse {
     match told {
         NodeResponse::Written { verdict: Verdict::Operated { version, .. }, .. } => {
@@ -196,8 +196,8 @@ pub fn without_view(told: NodeResponse) -> NodeResponse {
     }
 }
 
-/// The answer to a request of a batch: the item, or what came of the write. `has_value` says whether
-/// there is an item after it, and `wish` is what a write wants.
+/// Converts a read or write result to a batch response entry. `has_value` is whether the item
+/// exists after the write.
 pub fn in_batch<'a>(
     key: &ItemKey,
     has_value: bool,
@@ -247,7 +247,7 @@ pub fn in_batch<'a>(
     }
 }
 
-/// 412, with what the item is now.
+/// Adds the item's current context, ETag and version headers to a 412 error.
 fn unmet(target: &Target<'_>, present: Option<Version>, problem: Problem) -> Problem {
     let token = token::header_of_read(&target.key, &context(present));
     let problem = problem.with(headers::CONTEXT, token);
@@ -259,7 +259,7 @@ fn unmet(target: &Target<'_>, present: Option<Version>, problem: Problem) -> Pro
     }
 }
 
-/// 412 in words.
+/// Builds the 412 error for a write whose precondition failed.
 fn precondition_failed(present: Option<Version>, wish: &Wish) -> Problem {
     let why = match wish.condition {
         Condition::Absent => "the request wants that there is none",
@@ -283,7 +283,7 @@ fn refused(present: Option<Version>, why: &str, is_weak: bool) -> Problem {
     )
 }
 
-/// The refusal with the item that stood in the way, as lists show it.
+/// Builds an error response that includes the conflicting item, in the JSON format of scans.
 fn with_item(
     target: &Target<'_>,
     call: &Call<'_>,

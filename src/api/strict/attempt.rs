@@ -1,8 +1,8 @@
-//! Which attempt of which write a request is: `Idempotency-Key`, `Kinfold-Attempt` and
+//! Parses the retry headers of strict writes: `Idempotency-Key`, `Kinfold-Attempt` and
 //! `Kinfold-Sent`.
 //!
-//! A group remembers its answers, and says which ones it may have forgotten by the time when their
-//! requests were first sent. So that time has to be the same at every attempt.
+//! Each Raft group deduplicates writes, and uses a request's first send time to determine whether
+//! its deduplication entry may have expired. That time must therefore be the same on every retry.
 
 use hyper::header::HeaderName;
 use sha2::{Digest as _, Sha256};
@@ -16,11 +16,11 @@ use crate::node::Node;
 use crate::protocol::id::ItemKey;
 use crate::protocol::strict::request::{Attempt, Name};
 
-/// How far ahead of the cluster's time a client may be, in microseconds: as far as the clock of a
-/// node that it learnt the time from. The group keeps its answers for as much longer.
+/// How far `Kinfold-Sent` may be ahead of the cluster's time, to allow for a client that took its
+/// time from a skewed node. Raft groups retain deduplication entries correspondingly longer.
 const AHEAD_US: u64 = 3_600_000_000;
 
-/// What the headers of a request say of its attempts; in a batch they go for all writes.
+/// A request's attempt number and first send time. In a batch, they apply to all writes.
 #[derive(Clone, Copy, Debug)]
 pub struct Sent {
     number: Option<u64>,
@@ -29,7 +29,7 @@ pub struct Sent {
 }
 
 impl Sent {
-    /// Reads the headers.
+    /// Parses the `Kinfold-Attempt` and `Kinfold-Sent` headers.
     pub fn of_request(service: &Node, call: &Call<'_>) -> Result<Self, Problem> {
         let number = said(call, &headers::ATTEMPT, number)?;
         if number == Some(0) {
@@ -46,8 +46,8 @@ impl Sent {
         Ok(Sent { number, first_us })
     }
 
-    /// How the client names its write; none if it does not. `key` is its idempotency key, and
-    /// `request` are the parts that must be the same at every attempt.
+    /// Builds a write's deduplication identity from its idempotency `key`, or returns `None` if it
+    /// has none. `fingerprint_parts` must be identical on every retry.
     pub fn attempt(
         self,
         item: &ItemKey,
@@ -71,14 +71,14 @@ impl Sent {
         Ok(Some(Attempt {
             name: Name(name_bytes),
             digest,
-            // The groups decide what is to be thought of a client that does not say so.
+            // Zero means that the client sent no `Kinfold-Sent`; the Raft group handles that case.
             sent_us: self.first_us.unwrap_or_default(),
             is_first: self.number == Some(1),
         }))
     }
 }
 
-/// The beginning of a hash of these parts.
+/// Returns the first 128 bits of the SHA-256 of the length-prefixed parts.
 fn hash(parts: &[&[u8]]) -> [u64; 2] {
     let mut hash = Sha256::new();
     for part in parts {
@@ -104,7 +104,7 @@ fn unreadable(name: &HeaderName, text: &str) -> Problem {
     ))
 }
 
-/// The value of a header, if the request has it.
+/// Parses a single-valued header. Returns `None` if it is absent.
 fn said<T>(
     call: &Call<'_>,
     name: &HeaderName,
@@ -118,12 +118,13 @@ fn said<T>(
     Ok(Some(read))
 }
 
-/// A point in time, in microseconds since the Unix epoch: as in the `Date` of an answer, in RFC
-/// 3339, or as a number of seconds, milliseconds or microseconds, which their size tells apart.
+/// Parses an HTTP date, an RFC 3339 timestamp or a Unix time into microseconds since the epoch. A
+/// number's unit (seconds, milliseconds or microseconds) is inferred from its magnitude.
 fn point(text: &str) -> Option<u64> {
-    /// More seconds than there will be for long, and fewer milliseconds than there are.
+    /// Unix times below this are seconds. It is far in the future as seconds, and long past as
+    /// milliseconds.
     const SECONDS: u64 = 100_000_000_000;
-    /// The same of milliseconds and microseconds.
+    /// Unix times at or above this are microseconds.
     const MILLISECONDS: u64 = 1_000 * SECONDS;
     if let Some(number) = number(text) {
         return Some(match number {

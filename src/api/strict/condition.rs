@@ -1,9 +1,9 @@
-//! What a request wants of the item's present state: `If-Match`, `If-None-Match`, and the context
-//! that came with a read.
+//! Parses the preconditions of strict requests: `If-Match`, `If-None-Match` and the context from an
+//! earlier read.
 //!
-//! Promises: all conditions of a request must hold; tags are compared as RFC 9110 says, so a weak
-//! one never matches in `If-Match`, nor does one of another item; what is no condition at all is
-//! refused, never ignored.
+//! Guarantees: all of a request's preconditions must hold. ETags are compared as in RFC 9110, so a
+//! weak ETag or another item's ETag never satisfies `If-Match`. Malformed preconditions are
+//! rejected, never ignored.
 
 use hyper::HeaderMap;
 use hyper::header::{HeaderName, IF_MATCH, IF_NONE_MATCH, IF_UNMODIFIED_SINCE};
@@ -18,7 +18,7 @@ pub use crate::protocol::groups::forms::context;
 use crate::protocol::id::ItemKey;
 use crate::protocol::strict::request::{Condition, Version};
 
-/// The condition of a write that comes with this context: the item is as it was read.
+/// Converts a read's context to the condition that the item is unchanged since that read.
 fn of_context(seen: &Context) -> Result<Condition, Problem> {
     let version = forms::version(seen);
     if context(version) != *seen {
@@ -34,12 +34,12 @@ fn of_context(seen: &Context) -> Result<Condition, Problem> {
     })
 }
 
-/// The condition that holds when both do.
+/// Returns the conjunction of two conditions.
 fn both(one: Condition, other: Condition) -> Condition {
     match (one, other) {
         (Condition::None, only) | (only, Condition::None) => only,
         (Condition::Absent, Condition::Absent) => Condition::Absent,
-        // Nothing can be so.
+        // The conditions contradict each other, and an empty version list never matches.
         (Condition::Absent, _) | (_, Condition::Absent) => Condition::Is(Vec::new()),
         (Condition::Exists, there) | (there, Condition::Exists) => there,
         (Condition::Is(mut versions), Condition::Is(others)) => {
@@ -49,11 +49,11 @@ fn both(one: Condition, other: Condition) -> Condition {
     }
 }
 
-/// What a write wants of the item's present state.
+/// The combined precondition of a write.
 #[derive(Clone, Debug)]
 pub struct Wish {
     pub condition: Condition,
-    /// Whether `If-Match` has a weak tag, for the words of the refusal.
+    /// Whether `If-Match` contains a weak ETag, which the error message then points out.
     pub is_weak: bool,
 }
 
@@ -63,7 +63,7 @@ impl Default for Wish {
     }
 }
 
-/// The conditions of a request as they were given; a list is empty if the request has none.
+/// A request's context and unparsed conditional headers. A list is empty if its header is absent.
 #[derive(Default)]
 pub struct Given<'a> {
     pub seen: Option<Context>,
@@ -72,7 +72,7 @@ pub struct Given<'a> {
 }
 
 impl<'a> Given<'a> {
-    /// The conditions in the headers of a request.
+    /// Collects the preconditions from a request's headers.
     pub fn of_request(call: &Call<'a>, key: &ItemKey) -> Result<Self, Problem> {
         let parts = call.parts;
         let (said, headers) = (call.said, &parts.headers);
@@ -89,14 +89,14 @@ impl<'a> Given<'a> {
     }
 }
 
-/// The values of a header, in their order.
+/// Returns all values of a header, in order.
 fn all<'a>(headers: &'a HeaderMap, name: &HeaderName) -> Vec<&'a [u8]> {
     let values = headers.get_all(name).iter();
     values.map(|value| value.as_bytes()).collect()
 }
 
 impl Wish {
-    /// What a write of this item wants.
+    /// Parses and combines a write's preconditions for the item `key`.
     pub fn new(given: &Given<'_>, key: &ItemKey) -> Result<Self, Problem> {
         let seen = given.seen.as_ref().map(of_context).transpose()?;
         let mut wish = Wish { condition: seen.unwrap_or(Condition::None), is_weak: false };
@@ -120,7 +120,7 @@ impl Wish {
         Ok(wish)
     }
 
-    /// The condition in bytes, which are the same when the request is sent again.
+    /// Encodes the condition deterministically, for the write's idempotency fingerprint.
     pub fn bytes(&self) -> Vec<u8> {
         match &self.condition {
             Condition::None => Vec::new(),
@@ -134,7 +134,7 @@ impl Wish {
     }
 }
 
-/// The `If-Match` of a read, whose answer is 412 unless it holds.
+/// Parses the `If-Match` header of a read. Returns `None` if it is absent.
 pub fn of_read(call: &Call<'_>, key: &ItemKey) -> Result<Option<Matching>, Problem> {
     if !call.said.has(RequestHeaders::PRECONDITION) {
         return Ok(None);
@@ -143,7 +143,7 @@ pub fn of_read(call: &Call<'_>, key: &ItemKey) -> Result<Option<Matching>, Probl
     Matching::new(&all(&call.parts.headers, &IF_MATCH), key)
 }
 
-/// What an `If-Match` has.
+/// A parsed `If-Match` header.
 #[derive(Debug, Default)]
 pub struct Matching {
     is_any: bool,
@@ -152,7 +152,7 @@ pub struct Matching {
 }
 
 impl Matching {
-    /// Reads the values of an `If-Match`; none if there are none.
+    /// Parses `If-Match` header values. Returns `None` if there are none.
     fn new(values: &[&[u8]], key: &ItemKey) -> Result<Option<Self>, Problem> {
         if values.is_empty() {
             return Ok(None);
@@ -168,9 +168,9 @@ impl Matching {
             match tag {
                 Tag::Any => matching.is_any = true,
                 Tag::Weak => matching.is_weak = true,
-                // A tag of another item or server is a tag that does not match.
+                // An ETag from another item or server is valid but never matches.
                 Tag::Strong(tag) => matching.versions.extend(EntityTag::version_in(key, tag)),
-                // Shells take the quotes away, and the rest is as good.
+                // Accept an unquoted ETag, because command-line shells often strip the quotes.
                 Tag::Bare(text) => match EntityTag::version_in(key, text) {
                     Some(version) => matching.versions.push(version),
                     None => {
@@ -194,13 +194,13 @@ impl Matching {
         }
     }
 
-    /// Whether an item of this version is one that is wanted.
+    /// Returns true if an item with this version satisfies the header.
     pub fn has(&self, version: Version) -> bool {
         self.is_any || self.versions.contains(&version)
     }
 }
 
-/// Times are too coarse to tell two writes apart.
+/// Rejects `If-Unmodified-Since`, whose one-second resolution cannot distinguish writes.
 fn refuse_dates(headers: &HeaderMap) -> Result<(), Problem> {
     match headers.contains_key(IF_UNMODIFIED_SINCE) {
         false => Ok(()),
@@ -211,14 +211,14 @@ fn refuse_dates(headers: &HeaderMap) -> Result<(), Problem> {
     }
 }
 
-/// One member of an `If-Match` or `If-None-Match`.
+/// One element of an `If-Match` or `If-None-Match` list.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Tag<'a> {
     Any,
     Weak,
-    /// With its quotes.
+    /// A strong ETag, including its quotes.
     Strong(&'a [u8]),
-    /// A text without quotes.
+    /// A value without quotes, which may be an ETag whose quotes were stripped.
     Bare(&'a [u8]),
 }
 
@@ -234,7 +234,8 @@ impl<'a> Tag<'a> {
         tags
     }
 
-    /// The first member, and what follows it. A quoted tag may have commas.
+    /// Parses the first list element and returns it with the remaining input, or `None` at the end.
+    /// Quoted ETags may contain commas.
     fn first(text: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let begin = text.iter().position(|byte| !matches!(byte, b' ' | b'\t' | b','))?;
         let text = &text[begin..];

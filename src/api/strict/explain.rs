@@ -1,9 +1,9 @@
-//! `GET …/items/{key}?explain=true` in strict tables: who leads the item's nodes, and what the item
-//! is.
+//! `GET …/items/{key}?explain=true` for strict tables: reports the item's replicas, Raft leader and
+//! value.
 //!
-//! The answer is always 200 and has the form of [other explanations](super::super::explain): there
-//! is one value instead of siblings, and the leader alone tells it. Promises: the read is made for
-//! this request, as a plain one is.
+//! The response is always 200, in the same format as for [eventual tables](super::super::explain),
+//! but with a single value that comes from the leader. It describes a real read, executed like a
+//! plain GET.
 
 use hyper::{Response, StatusCode};
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use crate::node::Node;
 use crate::protocol::groups::forms::context;
 use crate::protocol::strict::request::{Item, Response as NodeResponse};
 
-/// The explanation as a response.
+/// Builds the JSON response for an explained read.
 pub fn represent(service: &Node, target: &Target<'_>, told: NodeResponse) -> Response<Body> {
     let names = Names::of_cluster(service);
     let partition = service.partition(&target.table.name, &target.partition_key);
@@ -69,7 +69,7 @@ pub fn represent(service: &Node, target: &Target<'_>, told: NodeResponse) -> Res
     answer(StatusCode::OK, &document)
 }
 
-/// The item's nodes, and what the one of them holds that has answered.
+/// Lists the item's replicas, with the item version for the one that served the read.
 fn replicas(nodes: &[String], answered: Option<&str>, item: Option<&Item>) -> Vec<Value> {
     let holds = item.map(|item| format!("version {}", item.version.0));
     let replica = |node: &String| {
@@ -90,7 +90,7 @@ fn replicas(nodes: &[String], answered: Option<&str>, item: Option<&Item>) -> Ve
     nodes.iter().map(replica).collect()
 }
 
-/// The explanation in words.
+/// Summarizes the read in human-readable text.
 fn story(nodes: &[String], leader: Option<&str>, item: Option<&Item>, refusal: &Value) -> String {
     let who = nodes.join(", ");
     if item.is_none() && refusal["code"] != "not_found" {

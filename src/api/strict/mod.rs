@@ -1,10 +1,11 @@
-//! Items of strict tables, at the same paths as those of eventual ones.
+//! Single-item requests to strict tables, which use the same paths as eventual tables.
 //!
-//! `condition.rs` reads what a request wants of the item's present state, `attempt.rs` which
-//! attempt of which write it is, `writes.rs` puts a write together, and `answer.rs` and `explain.rs`
-//! make the answers. Promises: a request for what strict tables do not have is refused with the reason; a
-//! client that reads an item and writes it with the context that it got replaces what it read, or
-//! nothing.
+//! The submodules parse preconditions and retry headers, build writes, and convert results to HTTP
+//! responses.
+//!
+//! Guarantees: options that strict tables do not support are rejected with a reason. A write that
+//! carries the context of an earlier read is a compare-and-swap: it replaces exactly the version
+//! read, or fails.
 
 mod answer;
 pub mod attempt;
@@ -36,11 +37,11 @@ use crate::protocol::catalog::TableDefinition;
 use crate::protocol::groups::StrictItem;
 use crate::protocol::strict::request::{Ask, Attempt, Response as NodeResponse};
 
-/// The parameters that say how many copies count. Here a majority does, and only that may be said.
+/// The only accepted value of each quorum parameter, because strict tables always use a majority.
 const QUORUM: [(&str, &str); 3] = [("r", "quorum"), ("w", "quorum"), ("quorum", "strict")];
 
-/// Answers a request for one item of a strict table. Each kind has a box of its own, so that no
-/// request carries along what only others need.
+/// Handles a request for one item in a strict table. Each method's future is boxed separately, so
+/// that a request allocates only what it needs.
 pub async fn handle(
     service: &Node,
     target: &Target<'_>,
@@ -69,7 +70,7 @@ async fn read(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut P
     Ok(answer)
 }
 
-/// Refuses parameters that would ask for something else than what strict tables do.
+/// Rejects quorum parameters that request anything other than a strict majority.
 pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Problem> {
     let other = |(name, so): &(&str, &str)| get(name).is_some_and(|given| given != *so);
     match QUORUM.iter().find(|one| other(one)) {
@@ -85,7 +86,7 @@ pub fn check_quorum<'a>(get: impl Fn(&str) -> Option<&'a str>) -> Result<(), Pro
     }
 }
 
-/// Refuses to list siblings, of which there are none.
+/// Rejects `siblings=true`, because strict items have no siblings.
 fn refuse_siblings(query: &Query) -> Result<(), Problem> {
     match query.flag("siblings")? {
         false => Ok(()),
@@ -95,19 +96,20 @@ fn refuse_siblings(query: &Query) -> Result<(), Problem> {
     }
 }
 
-/// How long a list may take. Nothing else can be said about copies.
+/// Parses the quorum options of a strict table scan, where only the timeout is configurable.
 pub fn quorum_of_list(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
     check_quorum(|name| query.get(name))?;
     refuse_siblings(query)?;
     quorum_of_upkeep(query, table)
 }
 
-/// The same for backups, which name quorums as they do everywhere.
+/// Parses the timeout of a backup or restore request. Quorum parameters are ignored, because
+/// backups send them for all table types.
 pub fn quorum_of_upkeep(query: &Query, table: &TableDefinition) -> Result<Quorum, Problem> {
     Quorum::said(|_| None, query.timeout_ms(DEFAULT_TIMEOUT_MS)?, table)
 }
 
-/// Has the node carry out a request.
+/// Submits a request for the target item to the node.
 fn ask(
     service: &Node,
     target: &Target<'_>,
@@ -144,7 +146,7 @@ async fn get(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut Pa
                  item is another one. It goes neither with stale=true nor with explain=true",
             ));
         }
-        // Futures are boxed that other requests would carry along.
+        // Box the long poll, so that it does not enlarge the future of plain reads.
         let waiting = wait(service, target, call, pass, &wanted, (wait_ms, timeout_ms));
         return Box::pin(waiting).await;
     }
@@ -155,7 +157,8 @@ async fn get(service: &Node, target: &Target<'_>, call: &Call<'_>, pass: &mut Pa
     }
 }
 
-/// Answers a read as soon as that is something else than 304, or when its time is over.
+/// Long-polls an item: responds once it no longer matches `If-None-Match`, or with 304 after
+/// `wait_ms`.
 async fn wait(
     service: &Node,
     target: &Target<'_>,
@@ -174,7 +177,8 @@ async fn wait(
         let is_refused = matches!(told, NodeResponse::Refused(_));
         let answer = answer::to_read(target, call, wanted, told);
         if let (true, Some(unchanged)) = (is_refused, unchanged.take()) {
-            // The last that was known, and the client asks again, perhaps elsewhere.
+            // The reread failed, so return the previous 304. The client will poll again, possibly
+            // on another node.
             return Ok(unchanged);
         }
         let answer = answer?;
@@ -185,14 +189,14 @@ async fn wait(
         unchanged = Some(answer);
         let patience = watch.look.min(Duration::from_millis(left_ms));
         pass.rest();
-        // Either way it is time to look.
+        // Reread the item after either a change notification or a timeout.
         let _ = tokio::time::timeout(patience, change).await;
         pass.go_on();
     }
 }
 
-/// Reads the parameters of a write, and for how many milliseconds its client waits. `ends`: whether
-/// it may give the item an end.
+/// Parses a write's query parameters and timeout. `expires` is accepted only if `allow_expiry` is
+/// set.
 fn parameters(call: &Call<'_>, ends: bool) -> Result<(Query, u64), Problem> {
     const KNOWN: [&str; 5] = [expires::EXPIRES, "r", "w", "quorum", "timeout_ms"];
     let query = Query::parse(call.parts.uri.query(), &KNOWN[usize::from(!ends)..])?;
@@ -253,7 +257,7 @@ async fn delete(service: &Node, target: &Target<'_>, call: &Call<'_>) -> Answer 
     answer::to_write(target, call, &write.wish, None, told)
 }
 
-/// Whether the client wants to see the item, and may.
+/// Returns true if the client sent `Prefer: return=representation` and may read the item.
 fn shows(target: &Target<'_>, call: &Call<'_>) -> bool {
     prefers_representation(call.said, &call.parts.headers) && target.may_read(call)
 }

@@ -1,8 +1,8 @@
-//! Takes items of a backup, or of another table, into a strict table that is being filled.
+//! Imports items from a backup or another table into a strict table that is being restored.
 //!
-//! Promises: the first table of its name gets the versions that the items had; under a name that was
-//! used before, all are above the earlier ones. An item may be sent again, and one without versions
-//! is deleted.
+//! Guarantees: items keep their versions if the table's name has never been used before. Otherwise
+//! they get versions above all earlier ones. Restoring an item is idempotent, and an empty sibling
+//! set deletes it.
 
 use super::super::problem::{Code, Problem};
 use crate::node::Node;
@@ -12,7 +12,7 @@ use crate::protocol::id::ItemKey;
 use crate::protocol::siblings::SiblingSet;
 use crate::protocol::strict::request::{Ask, Condition, Item, Response, Verdict};
 
-/// Stores these items; their keys have no table id yet.
+/// Restores `items`, whose keys do not include a table id.
 pub async fn restore(
     service: &Node,
     table: &Table,
@@ -55,7 +55,8 @@ pub async fn restore(
     Ok(())
 }
 
-/// The request that makes the item what `set` has. One of an eventual table has no version to keep.
+/// Builds the request that restores `set` as a strict item. Items from eventual tables have no
+/// version to preserve.
 async fn ask_to_restore(
     service: &Node,
     table: &Table,
@@ -76,7 +77,8 @@ async fn ask_to_restore(
     })
 }
 
-/// The item with what clients see of it: a backup has the states of data types.
+/// Renders the client-facing value of a data type's item, because backups contain only its internal
+/// state.
 async fn rendered(
     service: &Node,
     table: &Table,

@@ -1,6 +1,7 @@
-//! Writes of strict items, whether they come alone or in a batch.
+//! Builds writes to strict items, for both single requests and batches.
 //!
-//! Promises: a write is named and hashed the same either way, so it can be sent again either way.
+//! Guarantees: a write has the same request id and fingerprint in both forms, so it can be retried
+//! in either.
 
 use std::sync::Arc;
 
@@ -17,17 +18,17 @@ use crate::protocol::expiry::{NEVER_US, span_ms};
 use crate::protocol::id::ItemKey;
 use crate::protocol::strict::request::{Ask, Attempt, Ends};
 
-/// What a client says of a write, besides its value.
+/// The retry information, precondition and expiry of a write.
 pub struct Said<'a> {
     pub sent: Sent,
-    /// The idempotency key.
+    /// The client's idempotency key, without quotes.
     pub key: Option<&'a [u8]>,
     pub wish: Wish,
-    /// The end that it asks for, as text and as a time.
+    /// The requested expiry, as raw text and in microseconds since the Unix epoch.
     pub expires: Option<(&'a str, u64)>,
 }
 
-/// A write as the node takes it.
+/// A strict write, ready to submit to the node.
 pub struct Write {
     pub ask: Ask,
     pub attempt: Option<Attempt>,
@@ -35,7 +36,7 @@ pub struct Write {
 }
 
 impl<'a> Said<'a> {
-    /// What the headers of a single request say.
+    /// Reads the write options from a single request's headers.
     pub fn of_request(
         service: &Node,
         call: &Call<'a>,
@@ -50,7 +51,7 @@ impl<'a> Said<'a> {
         })
     }
 
-    /// The write of a value.
+    /// Builds a put of `value`.
     pub fn put(
         self,
         table: &Table,
@@ -68,7 +69,7 @@ impl<'a> Said<'a> {
         Ok(self.write(ask, attempt))
     }
 
-    /// An operation of the table's data type.
+    /// Builds a data type operation.
     pub fn operate(
         self,
         table: &Table,
@@ -84,14 +85,14 @@ impl<'a> Said<'a> {
         Ok(self.write(ask, attempt))
     }
 
-    /// The deletion of the item.
+    /// Builds a delete.
     pub fn delete(self, item: &ItemKey) -> Result<Write, Problem> {
         let attempt = self.attempt(item, &[b"DELETE"])?;
         let condition = self.wish.condition.clone();
         Ok(self.write(Ask::Delete { condition }, attempt))
     }
 
-    /// A look whether the item is as the request wants it.
+    /// Builds a transaction's condition check, which does not modify the item.
     pub fn check(self, item: &ItemKey) -> Result<Write, Problem> {
         let attempt = self.attempt(item, &[b"CHECK"])?;
         let condition = self.wish.condition.clone();
@@ -109,13 +110,13 @@ impl<'a> Said<'a> {
         self.sent.attempt(item, self.key, &request.collect::<Vec<_>>())
     }
 
-    /// When the item ends that is written.
+    /// Returns the written item's expiry, defaulting to the table's TTL.
     fn ends(&self, table: &Table) -> Ends {
         let after = |span_ms: u64| Ends::After(span_ms.saturating_mul(1_000));
         match self.expires {
             None => table.definition.expire_after.map_or(Ends::Never, after),
             Some((_, NEVER_US)) => Ends::Never,
-            // The leader counts a span from when it writes the item.
+            // Keep a duration relative, so that the leader counts it from the time of the write.
             Some((text, ends_us)) => span_ms(text).map_or(Ends::At(ends_us), after),
         }
     }

@@ -1,4 +1,4 @@
-//! Tests of access rights, over HTTP.
+//! HTTP tests of authentication, authorization, CORS and rate limits.
 
 mod ending;
 
@@ -38,7 +38,7 @@ impl Server {
         self.send(method, path, &headers, body).await
     }
 
-    /// Makes a key, and returns its text.
+    /// Creates an access key with the permissions in `allow` and returns its bearer token.
     async fn key(&self, nonce: u8, allow: &[&str]) -> String {
         let body = json!({"name": "test", "allow": allow});
         let reply = self.signed(Method::POST, KEYS, &body, nonce).await;
@@ -53,7 +53,8 @@ impl Server {
     }
 }
 
-/// The actions that open a route; an empty list if any key does. `None` if the route needs no key.
+/// Returns the actions that authorize a route. An empty list means that any valid access key is
+/// enough; `None` means that the route is public.
 fn opens(path: &str, method: &str) -> Option<&'static [&'static str]> {
     let reads = matches!(method, "get" | "head");
     Some(match path {
@@ -63,7 +64,7 @@ fn opens(path: &str, method: &str) -> Option<&'static [&'static str]> {
         }
         _ if path.starts_with("/v1/access/") => &["grant"],
         _ if path.starts_with("/v1/tables/{table}/items/") && !reads => &["write"],
-        // One key needs both rights for this, see `copies.rs`.
+        // Restoring items requires both permissions on one access key, so no single action matches.
         "/v1/tables/{table}/copies" if method == "put" => &["define and write"],
         _ if path.starts_with("/v1/tables/{table}/") => &["read"],
         "/v1/cluster/leave"
@@ -128,7 +129,8 @@ async fn whoever_is_unknown_learns_nothing() {
     }
     said.dedup();
     assert_eq!(said.len(), 1, "{said:?}");
-    // A table that does not exist, and one for which the key has no rights, look alike.
+    // A nonexistent table is indistinguishable from a table that the access key has no permission
+    // for.
     for table in ["folded", "nowhere"] {
         let path = format!("/v1/tables/{table}/items/a");
         let reply = server.with_key(Method::GET, &path, &key, "").await;
@@ -153,7 +155,7 @@ async fn a_key_is_made_used_changed_and_revoked() {
     let made = made.json();
     assert_eq!(made["name"], "shop");
     assert_eq!(made["allow"], json!(["read,write:raw"]));
-    // An hour after the nodes began.
+    // The key expires one hour after the test clock's start time.
     let expires = made["expires"].as_str().unwrap();
     assert!(expires.starts_with("2023-11-14T23:13:2"), "{expires}");
     assert_eq!(made["unconfirmed"], json!([]));
@@ -167,7 +169,7 @@ async fn a_key_is_made_used_changed_and_revoked() {
     };
     get(key).await.problem(404, "not_found");
 
-    // No later answer contains a key's secret.
+    // The secret is only returned at creation, never in a listing.
     let all = server.with_key(Method::GET, KEYS, &admin, "").await;
     assert_eq!(all.json()["keys"].as_array().map(Vec::len), Some(2));
     let text = String::from_utf8_lossy(&all.body).into_owned();
@@ -183,7 +185,8 @@ async fn a_key_is_made_used_changed_and_revoked() {
     assert_eq!(change(r#"{"allow": ["read:raw"]}"#).await.status, 200);
     get(key).await.problem(404, "not_found");
 
-    // The clock of one node may be a day ahead: keys expire by the clocks of all members.
+    // Key expiry uses the cluster-wide time, so a local clock that is a day ahead does not expire
+    // the key.
     server.clock.advance_ms(86_400_000);
     get(key).await.problem(404, "not_found");
     server.world.clock.advance_ms(3_600_000);
@@ -214,12 +217,13 @@ async fn nobody_gives_more_than_they_have() {
         ("read:raw", 403),
         ("read:*", 403),
         ("define:raw", 403),
-        // The key may read this table, but not give that right to others.
+        // The tenant's key can read this table but has no `grant` permission on it.
         ("read:folded", 403),
     ] {
         assert_eq!(make(allow).await.status, status, "{allow}");
     }
-    // The key sees the keys that it may decide about: those that it made, and not itself.
+    // The listing only shows the keys that the caller can manage: those it created, but not its
+    // own.
     let all = server.with_key(Method::GET, KEYS, &tenant, "").await;
     assert_eq!(all.json()["keys"].as_array().map(Vec::len), Some(2));
     let made = make("read,grant:raw/t1").await.json();
@@ -230,7 +234,7 @@ async fn nobody_gives_more_than_they_have() {
     let item = "/v1/tables/raw/items/t1x";
     let reply = server.with_key(Method::GET, item, reader, "").await;
     assert_eq!(reply.status, 404);
-    // Revoking a key also revokes the keys that it made, and those that these made.
+    // Revocation cascades to all keys that the revoked key created, transitively.
     let path = format!("{KEYS}/{}", &tenant[3..19]);
     let revoked = server.signed(Method::DELETE, &path, &Value::Null, 2).await;
     assert_eq!(revoked.json()["revoked"].as_array().map(Vec::len), Some(5));
@@ -260,10 +264,10 @@ async fn a_signature_makes_one_key_and_opens_nothing_else() {
     let body = json!({"name": "first", "allow": ["grant:*"]});
     let first = server.signed(Method::POST, KEYS, &body, 1).await;
     assert_eq!(first.status, 201);
-    // An eavesdropper could send the same request again.
+    // Replaying an intercepted request must not create a second key.
     let again = server.signed(Method::POST, KEYS, &body, 1).await;
     again.problem(409, "key_exists");
-    // A client with neither key nor secret cannot make a key, even while every client is served.
+    // An anonymous client cannot create an access key, even when authentication is not enforced.
     let reply = server.post(KEYS, body.to_string()).await;
     reply.problem(401, "unauthenticated");
     let open = serve().await;
@@ -287,7 +291,7 @@ async fn a_prefix_opens_its_items_and_no_list() {
     let list = get("/v1/tables/sorted/items/t1").await;
     assert_eq!(list.json()["items"].as_array().map(Vec::len), Some(1));
     get("/v1/tables/sorted/items").await.problem(403, "forbidden");
-    // A batch needs all its grants, or none of it is done.
+    // The whole batch is rejected if any of its requests lacks a permission.
     let batch = |keys: [&str; 2]| {
         let put = |key: &str| json!({"put": {"table": "sorted", "partition_key": key, "sort_key": "b", "value": 1}});
         let body = json!({ "requests": keys.map(put) }).to_string();
@@ -295,7 +299,8 @@ async fn a_prefix_opens_its_items_and_no_list() {
         async move { server.with_key(Method::POST, "/v1/batch", key, &body).await }
     };
     batch(["t1", "t2"]).await.problem(403, "forbidden");
-    // This also holds when an earlier request is invalid: here the sort key is missing.
+    // The permission error takes precedence over an earlier invalid request (here, a missing sort
+    // key).
     for (other, status, code) in [("t2", 403, "forbidden"), ("t1", 400, "bad_request")] {
         let put = |key: &str| json!({"put": {"table": "sorted", "partition_key": key, "value": 1}});
         let body = json!({"requests": [put("t1"), put(other)]}).to_string();
@@ -383,7 +388,7 @@ async fn pages_of_other_sites_need_to_be_named() {
     assert!(headers.contains("authorization"));
     preflight("https://evil.example").await.problem(403, "cross_site");
     assert_eq!(server.get(item).await.status, 200);
-    // A site may have given this name the address of this machine.
+    // An unknown `Host` is rejected, which prevents DNS rebinding.
     let stream = tokio::net::TcpStream::connect(server.address).await;
     let mut stream = stream.expect("it listens");
     let request = b"GET /v1/tables HTTP/1.1\r\nHost: evil.example\r\nConnection: close\r\n\r\n";
@@ -408,16 +413,16 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
     }
     let begun = Stopwatch::start();
     let over = get().await;
-    // A client that does not wait by itself is delayed.
+    // The server delays the 429 response, to slow down clients that do not back off.
     assert!(u128::from(begun.elapsed_ns()) >= THROTTLED_PAUSE.as_nanos());
     let detail = over.problem(429, "throttled");
     assert!(detail.contains("reads_per_second of the table raw is 1"), "{detail}");
     assert_eq!(over.header("retry-after"), "1");
     assert_eq!(over.json()["limit"], "reads_per_second");
-    // Other tables, and writes, are not affected.
+    // The read limit does not affect writes or other tables.
     let other = server.with_key(Method::GET, "/v1/tables/folded/items/a", &admin, "").await;
     assert_eq!(other.status, 404);
-    // A batch is admitted as a whole, or none of it is done.
+    // The rate limiter admits or rejects a batch as a whole.
     let put = |key: &str| json!({"put": {"table": "raw", "partition_key": key, "value": 1}});
     let batch = |count: usize| {
         let keys: Vec<Value> = (0..count).map(|key| put(&format!("k{key}"))).collect();
@@ -430,13 +435,13 @@ async fn whoever_is_over_a_limit_is_told_when_to_come_again() {
     assert!(detail.contains("writes_per_second"), "{detail}");
     assert_eq!(batch(5).await.status, 200);
 
-    // A key has limits of its own, and cannot give higher ones.
+    // An access key has its own rate limits and cannot create a key with higher ones.
     let body = r#"{"name": "x", "allow": ["read,write,grant:folded"], "limits": {"bytes_per_second": 10}}"#;
     let made = server.with_key(Method::POST, KEYS, &admin, body).await.json();
     let key = made["key"].as_str().expect("a key");
     let item = "/v1/tables/folded/items/b";
     let value = "x".repeat(200);
-    // A full bucket accepts a request that is larger than itself, and then has a debt.
+    // A full token bucket admits a request larger than its capacity, and its balance goes negative.
     assert_eq!(server.with_key(Method::PUT, item, key, &value).await.status, 204);
     let over = server.with_key(Method::PUT, item, key, "y").await;
     let detail = over.problem(429, "throttled");
@@ -458,7 +463,7 @@ async fn no_client_reads_past_a_tables_limits_as_upkeep() {
     let set = server.with_key(Method::PATCH, "/v1/tables/raw", &admin, limits);
     assert_eq!(set.await.status, 200);
     let lists = ["/v1/tables/raw/items?background=true", "/v1/tables/raw/copies"];
-    // Ten seconds' worth has been saved up, and backups leave it to clients.
+    // The token bucket holds ten seconds of burst capacity. Backup scans must not consume it.
     for _ in 0..6 {
         for path in lists {
             let page = server.with_key(Method::GET, path, &backup, "").await;
@@ -501,7 +506,7 @@ async fn a_key_of_a_backup_works_in_another_cluster() {
         "hash": kept["hash"],
     });
     let path = format!("{KEYS}/{}", kept["id"].as_str().expect("an id"));
-    // Only a client that could have given the key may restore it.
+    // Restoring an access key requires the same permissions as creating it.
     let weak = other.key(3, &["define,write:*"]).await;
     let refused = other.with_key(Method::PUT, &path, &weak, &body.to_string()).await;
     refused.problem(403, "forbidden");

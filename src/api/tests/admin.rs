@@ -1,4 +1,4 @@
-//! Tests of the endpoints for operators: tables, reconcilers and the cluster.
+//! Tests of the admin endpoints for tables, reconcilers and the cluster.
 
 use hyper::Method;
 use serde_json::json;
@@ -21,7 +21,7 @@ async fn tables_are_made_changed_shown_and_ended() {
     }) else {
         panic!("not an object")
     };
-    // Settings of later releases are shown with their defaults.
+    // The response also includes all other settings, with their default values.
     let mut expected = TableDefinition::default().to_json();
     expected.extend(said);
     let expected = Value::Object(expected);
@@ -38,11 +38,11 @@ async fn tables_are_made_changed_shown_and_ended() {
     assert_eq!(names, ["carts", "counters", "few", "folded", "raw", "sorted"]);
     assert_eq!(list["tables"][0], expected);
 
-    // A PUT of the shown definition changes nothing.
+    // A PUT of the definition that GET returned is a no-op.
     let before = server.world.definition("carts");
     assert_eq!(server.put(path, &[], shown.body).await.status, 200);
     assert_eq!(server.world.definition("carts"), before);
-    // This is a change; the warning counts the present members.
+    // Raising `n` above the cluster size succeeds, with a warning that gives the member count.
     let reply = server.put(path, &[], r#"{"n": 4, "r": 1}"#).await;
     assert_eq!(reply.status, 200);
     assert!(reply.json()["warnings"][0].as_str().unwrap().contains("3 members"));
@@ -112,7 +112,7 @@ async fn a_patch_changes_what_it_names() {
     assert_eq!(patch(path, r#"{"n": 2}"#).await.status, 200);
     let after = TableDefinition { n: 2, ..before.clone() };
     assert_eq!(server.world.definition("counters"), Some(after));
-    // A PATCH with a saved GET changes nothing, whatever editor saved it.
+    // A PATCH with the body of a GET is a no-op, even if an editor added a byte order mark.
     let shown = server.get(path).await.body;
     let saved = [&b"\xef\xbb\xbf"[..], &shown].concat();
     let reply = server.send(Method::PATCH, path, &[], saved).await;
@@ -132,7 +132,7 @@ async fn a_patch_changes_what_it_names() {
 async fn what_would_make_items_unreadable_has_to_be_confirmed() {
     let server = serve_world(World::of(&["a", "b", "c"]).await, Guard::default()).await;
     let path = "/v1/tables/counters";
-    // There are no items that could become unreadable.
+    // The table is empty, so changing its reconciler needs no confirmation.
     assert_eq!(server.put(path, &[], "{}").await.status, 200);
     let counts = r#"{"reconciler": "sum"}"#;
     assert_eq!(server.put(path, &[], counts).await.status, 200);
@@ -153,7 +153,8 @@ async fn what_would_make_items_unreadable_has_to_be_confirmed() {
     assert_eq!(put.status, 200, "{put:?}");
     let confirmed = format!("{path}?confirm=counters");
     assert_eq!(server.put(&confirmed, &[], "{}").await.status, 200);
-    // Plain values are no states of a data type, either.
+    // Switching from plain values to a CRDT also needs confirmation, because they are not valid
+    // CRDT states.
     server.write("/v1/tables/raw/items/k", "x").await;
     let reply = server.put("/v1/tables/raw", &[], counts).await;
     reply.problem(409, "needs_confirm");
@@ -166,7 +167,7 @@ async fn changes_that_may_surprise_come_with_a_warning() {
     let patch =
         async |body: &'static str| server.send(Method::PATCH, "/v1/tables/raw", &[], body).await;
     let one = patch(r#"{"n": 2, "r": 2}"#).await;
-    // There are no items that would have to move.
+    // The table is empty, so there is no warning about rebalancing.
     assert_eq!(warnings(&one).len(), 1, "{one:?}");
     let text = warnings(&one)[0].to_string();
     assert!(text.contains("while a node restarts"), "{text}");
@@ -218,7 +219,7 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
     assert_eq!(bytes.header("content-type"), "application/wasm");
     let reply = server.get_with(path, &[("accept", "text/html")]).await;
     reply.problem(406, "not_acceptable");
-    // The module is known from gossip, but its bytes are not here yet.
+    // The node has learned of the module through gossip but has not downloaded it yet.
     let reply = server.get_with("/v1/reconcilers/sum", &accept).await;
     reply.problem(503, "not_ready");
 
@@ -232,8 +233,8 @@ async fn modules_are_uploaded_shown_and_rolled_back() {
     reply.problem(404, "no_such_reconciler");
     let reply = server.post("/v1/reconcilers/none/rollback", unknown).await;
     reply.problem(404, "no_such_reconciler");
-    // Without a digest it goes back to the module that was current before; a second time takes that
-    // back.
+    // A rollback without a digest restores the previous module version, so a second rollback undoes
+    // the first.
     let second = Digest::of(b"\0asm two").to_string();
     for (from, to) in [(&first, &second), (&second, &first)] {
         server.world.clock.advance_ms(1);
@@ -334,7 +335,7 @@ async fn the_cluster_and_the_ring_are_shown() {
     assert_eq!(owners, [0, 1]);
     let nodes = whole["nodes"].as_array().unwrap();
     assert!(nodes.contains(&json!({"node": "b", "address": "b:8101"})));
-    // From `printf 'raw\0alice' | md5sum`.
+    // The ring position equals the output of `printf 'raw\0alice' | md5sum`.
     let ring = server.get("/v1/cluster/ring/raw/%61lice").await.json();
     let position = crate::protocol::id::Position::of("raw", b"alice");
     assert_eq!(ring["position"], position.to_string());
@@ -359,8 +360,8 @@ async fn operators_see_how_a_node_is() {
     server.write("/v1/tables/raw/items/k", "x").await;
     server.get("/v1/tables/raw/items/k").await;
     server.world.nodes[0].drain();
-    // This node does not know the cluster's tables yet: the client would take a 404 for a real
-    // answer.
+    // A node that is not ready may have a stale catalog. It returns 503, because a client would
+    // treat 404 as authoritative.
     let unknown = server.get("/v1/tables/unheard/items/k").await;
     unknown.problem(503, "not_ready");
     let detail = server.get("/readyz").await.problem(503, "not_ready");

@@ -1,5 +1,4 @@
-//! Tests of headers for programs that act upon answers: caches, proxies, and clients that repeat
-//! requests.
+//! Tests of the response headers that caches, proxies, browsers and retrying clients rely on.
 
 use super::*;
 
@@ -22,7 +21,8 @@ async fn caches_are_told_what_to_keep() {
     assert_eq!((siblings.status.as_u16(), siblings.header("cache-control")), (300, "no-store"));
 }
 
-/// Values, lists and errors contain texts that any client may have stored or sent.
+/// Values, scan results and errors can contain untrusted text, so browsers must not run scripts in
+/// them (XSS).
 #[tokio::test]
 async fn what_people_stored_is_no_page_of_the_node() {
     let server = serve().await;
@@ -52,7 +52,7 @@ async fn what_people_stored_is_no_page_of_the_node() {
         answers.push(answer);
     }
     for answer in answers {
-        // Browsers show JSON as text.
+        // JSON needs no content security policy, because browsers render it as text.
         if !answer.header("content-type").ends_with("json") {
             let policy = answer.header("content-security-policy");
             let is_confined = policy.contains("sandbox") && !policy.contains("allow-");
@@ -72,10 +72,10 @@ async fn a_misspelt_header_is_pointed_out() {
     let reply = server.put(ITEM, &[("kinfold-contxt", &token)], "two").await;
     assert_eq!(reply.status, 204);
     assert!(reply.header("kinfold-warning").contains("Kinfold-Context"));
-    // Some clients send the headers of answers back, which has no effect.
+    // Some clients echo response headers in their next request. That causes no warning.
     let echoed = [("kinfold-siblings", "1"), ("kinfold-context", &token)];
     assert!(!server.put(ITEM, &echoed, "three").await.has("kinfold-warning"));
-    // Peers send headers of their own.
+    // The `Kinfold-*` headers of peer connections cause no warning.
     let peer = server.get_with("/internal/v1/peer", &[("kinfold-node", "b")]).await;
     assert!(peer.body == "peer" && !peer.has("kinfold-warning"));
 }

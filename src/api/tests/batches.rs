@@ -1,4 +1,5 @@
-//! Tests of batches: which faults refuse the whole, and which only one request.
+//! Tests of batch requests, including which errors reject the whole batch and which fail only one
+//! request.
 
 use bytes::Bytes;
 use hyper::Method;
@@ -174,7 +175,7 @@ async fn what_can_be_seen_to_be_wrong_refuses_the_whole() {
 #[tokio::test]
 async fn bodies_are_taken_as_people_send_them() {
     let server = serve().await;
-    // Each attempt has a key of its own, since a put without a context keeps the earlier value as a
+    // Each encoding uses its own item key, because a put without a causal context would create a
     // sibling.
     let text = |key: char| {
         let put =

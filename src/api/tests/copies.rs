@@ -1,4 +1,5 @@
-//! Tests of stored items, as backups read and restores write them.
+//! Tests of the `/copies` endpoint, through which backup and restore read and write items in their
+//! stored form.
 
 use std::collections::BTreeSet;
 
@@ -47,14 +48,14 @@ async fn what_is_stored_is_read_page_by_page_or_by_its_keys() {
     let states = pieces(&server.get(&format!("{RAW}?states=true&segment=1/1")).await);
     assert_eq!(states[0], Piece::State(a.clone(), *state));
 
-    // Of b's bucket only b is returned.
+    // Filtering by the bucket of item `b` returns only `b`.
     let (_, partition_key, _) = b.parts();
     let real = ItemKey::new(TableId::of("raw", 1), &partition_key, None);
     let wanted = Piece::Buckets(4096, BTreeSet::from([bucket_of(&real, 4096)]));
     let some = pieces(&send(&server, Method::POST, RAW, document(&[wanted])).await);
     assert_eq!(some, [all[1].clone(), Piece::End(None)]);
 
-    // Items by their keys, in the order of the question.
+    // A lookup by key returns the items in request order.
     let ghost = ItemKey::new(TableId(0), b"ghost", None);
     let named = [ghost, b.clone()].map(|key| Piece::State(key, StateHash::OF_NOTHING));
     let found = pieces(&send(&server, Method::POST, RAW, document(&named)).await);
@@ -125,7 +126,8 @@ async fn a_strict_table_is_filled_from_an_eventual_one_by_one_run_at_a_time() {
     let closed = server.get(&format!("{firm}/items/b")).await;
     let detail = closed.problem(503, "not_ready");
     assert!(detail.contains("kinfold table copy raw firm"), "{detail}");
-    // A program that defines its tables when it starts does not open one that is half full.
+    // Redefining the table, as applications do at startup, must not make a partially copied table
+    // available.
     let defined = server.put(firm, &json, r#"{"consistency":"strict"}"#).await;
     assert_eq!(defined.status, 200, "{defined:?}");
     let closed = server.get(&format!("{firm}/items/b")).await;
@@ -150,7 +152,7 @@ async fn a_table_that_has_moved_says_where_writes_go() {
     change(r#"{"moved_to":"no name"}"#).await.problem(422, "invalid_table");
     let moved = change(r#"{"moved_to":"firm"}"#).await.json();
     assert_eq!(moved["unconfirmed"], json!([]), "{moved}");
-    // Nor does defining it again have it take writes.
+    // Redefining the table does not clear `moved_to`, so writes are still rejected.
     assert_eq!(server.put("/v1/tables/raw", &json, r#"{"n":1,"r":1,"w":1}"#).await.status, 200);
     let refused = server.put(item, &[], "two").await;
     refused.problem(503, "moved");
@@ -190,7 +192,7 @@ async fn a_tables_limits_are_for_its_clients() {
     for upkeep in [RAW, "/v1/tables/raw/items?background=true"] {
         assert_eq!(server.get(upkeep).await.status, 200);
     }
-    // Ten seconds' worth is there for clients, and no more.
+    // Clients still have exactly the full burst capacity: ten seconds at one request per second.
     for _ in 0..10 {
         assert_eq!(server.get("/v1/tables/raw/items/0").await.status, 200);
         let put = server.put("/v1/tables/back/items/0", &[], "new").await;

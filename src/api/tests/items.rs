@@ -1,4 +1,4 @@
-//! Tests of the contract for items.
+//! Tests of the HTTP API for single items.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -30,7 +30,7 @@ async fn what_is_put_is_got() {
         assert_eq!(head.header(name), reply.header(name), "{name}");
     }
 
-    // An empty value without a type.
+    // An empty value without a content type is stored as `application/octet-stream`.
     let empty = server.put(ITEM, &[("kinfold-context", &token)], "").await;
     assert_eq!((empty.status.as_u16(), empty.body.len()), (204, 0));
     let reply = server.get(ITEM).await;
@@ -46,7 +46,7 @@ async fn keys_and_values_are_any_bytes() {
     let path = format!("/v1/tables/raw/items/{key}");
     assert_eq!(server.put(&path, &[], value.clone()).await.status, 204);
     assert_eq!(server.get(&path).await.body, value);
-    // Both paths are spellings of the same key.
+    // Different percent-encodings address the same item key.
     server.write("/v1/tables/raw/items/a%2Fb", "slash").await;
     assert_eq!(server.get("/v1/tables/raw/items/%61%2fb").await.body, "slash");
     for wrong in ["%", "%zz", "%2"] {
@@ -105,14 +105,14 @@ async fn concurrent_writes_become_siblings_in_both_forms() {
     refused.problem(406, "not_acceptable");
     assert!(refused.has("kinfold-context"));
 
-    // A write with the token of the 300 replaces all siblings.
+    // A write with the causal context of the 300 response replaces all siblings.
     let token = reply.header("kinfold-context").to_owned();
     let reply = server.put(ITEM, &[("kinfold-context", &token)], "merged").await;
     assert_eq!(reply.status, 204);
     assert_eq!(server.get(ITEM).await.body, "merged");
 }
 
-/// A token for `ITEM` with an empty context.
+/// Returns a token that encodes an empty causal context for `ITEM_PATH`.
 fn empty_token(server: &Server) -> String {
     let table = server.world.nodes[0].tables()["raw"].id;
     let key = crate::protocol::id::ItemKey::new(table, b"k", None);
@@ -150,7 +150,8 @@ async fn folded_values_name_their_module_and_raw_ones_can_be_had() {
     assert!(raw.has("kinfold-context"));
     let not_raw = server.get(&format!("{path}?siblings=false")).await;
     assert_eq!(not_raw.body, "a\nb\n");
-    // A single version is shown raw, too, and a missing item is still missing.
+    // With `siblings=true`, a single value is also returned as a sibling list, and a missing item
+    // is still a 404.
     server.write(ITEM, "x").await;
     let raw = server.get(&format!("{ITEM}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"].as_array().unwrap().len(), 1);
@@ -183,7 +184,7 @@ async fn deletes_and_tombstones() {
     let head = server.send(Method::HEAD, ITEM, &[], "").await;
     assert_eq!((head.status.as_u16(), head.body.len()), (404, 0));
     assert_eq!(head.header("kinfold-context"), token);
-    // The raw form shows tombstones.
+    // With `siblings=true`, the response includes tombstones.
     let raw = server.get(&format!("{ITEM}?siblings=true")).await;
     assert_eq!(raw.json()["siblings"][0]["value"], Value::Null);
 
@@ -191,7 +192,7 @@ async fn deletes_and_tombstones() {
     assert_eq!(again.status, 204);
     assert_eq!(server.get(ITEM).await.body, "back");
 
-    // A deletion with a context removes only what that covers.
+    // A delete removes only the siblings that its causal context covers.
     let token = server.get(ITEM).await.header("kinfold-context").to_owned();
     server.write(ITEM, "unseen").await;
     assert_eq!(server.delete(ITEM, &[("kinfold-context", &token)]).await.status, 204);
@@ -221,7 +222,7 @@ async fn bad_and_foreign_tokens_are_refused() {
     let twice = [("kinfold-context", &*token), ("kinfold-context", &*token)];
     server.put(ITEM, &twice, "y").await.problem(400, "invalid_context");
     assert_eq!(server.get(ITEM).await.body, "x");
-    // A table that is made again under the same name is another table.
+    // Dropping and recreating a table invalidates its context tokens.
     server.delete("/v1/tables/raw?confirm=raw", &[]).await;
     server.put("/v1/tables/raw", &[], "{}").await;
     let reply = server.put(ITEM, &[("kinfold-context", &token)], "y").await;
@@ -243,7 +244,7 @@ async fn representation_on_request() {
     }
     let reply = server.put(ITEM, &prefer, "two").await;
     assert_eq!(reply.status, 300);
-    // A successful write is never answered as "not acceptable".
+    // A successful write never returns 406, even if `Accept` cannot be satisfied.
     let picky = [prefer[0], ("accept", "image/png, */*;q=0")];
     assert_eq!(server.put(ITEM, &picky, "two").await.status, 300);
     let fresh = server.put("/v1/tables/raw/items/fresh", &picky, "x").await;
@@ -251,7 +252,7 @@ async fn representation_on_request() {
     let minimal = server.put(ITEM, &[("prefer", "return=minimal")], "three").await;
     assert_eq!(minimal.status, 204);
     assert!(!minimal.has("preference-applied"));
-    // A successful write is never answered as "not found".
+    // A successful write never returns 404, even if the merge result is a deletion.
     let path = "/v1/tables/folded/items/k";
     server.write(path, "x").await;
     let reply = server.put(path, &prefer, "delete us").await;
@@ -274,12 +275,13 @@ async fn entity_tags() {
     assert_eq!(reply.status, 200);
     let absent = server.get_with("/v1/tables/raw/items/no", &[("if-none-match", "*")]).await;
     absent.problem(404, "not_found");
-    // Preconditions that cannot be guaranteed are refused.
+    // Eventual tables reject conditional writes, because they cannot enforce the precondition.
     for condition in ["if-match", "if-none-match"] {
         let reply = server.put(ITEM, &[(condition, "*")], "y").await;
         assert!(reply.problem(400, "bad_request").contains(condition));
     }
-    // The view of a data type also depends on its module.
+    // The ETag of a CRDT item changes with the module version, because the module computes the
+    // returned value.
     let path = "/v1/tables/counters/items/k";
     server.post(&format!("{path}/operations"), "1").await;
     let before = server.get(path).await.header("etag").to_owned();
@@ -326,11 +328,11 @@ async fn quorums_and_timeouts() {
         let name = query.split('=').next().unwrap();
         assert!(query == "r=%zz" || detail.contains(name), "{query}: {detail}");
     }
-    // A write does not accept the parameter of reads.
+    // `siblings` is only valid on reads.
     let reply = server.put(&format!("{ITEM}?siblings=true"), &[], "x").await;
     reply.problem(400, "bad_request");
 
-    // There is one node.
+    // The cluster has one node, so a quorum of two cannot be met.
     let reply = server.put(&format!("{ITEM}?w=2"), &[], "x").await;
     let detail = reply.problem(504, "quorum_unmet");
     assert!(detail.contains("may still be stored"), "{detail}");
@@ -373,7 +375,7 @@ async fn sort_keys() {
     let item = "/v1/tables/sorted/items/p/s";
     server.write(item, "x").await;
     assert_eq!(server.get(item).await.body, "x");
-    // An item may have the sort key "operations"; a POST never means it.
+    // "operations" is a valid sort key. Only a POST treats it as the operations route.
     server.write("/v1/tables/sorted/items/p/operations", "o").await;
     assert_eq!(server.get("/v1/tables/sorted/items/p/operations").await.body, "o");
     let reply = server.post("/v1/tables/sorted/items/p/operations", "{}").await;
@@ -381,7 +383,7 @@ async fn sort_keys() {
     let reply = server.post(&format!("{item}/operations"), "{}").await;
     reply.problem(405, "method_not_allowed");
 
-    // Without a sort key the path is a list, which can only be read.
+    // Without a sort key, the path is a read-only range query.
     let path = "/v1/tables/sorted/items/p";
     assert_eq!(server.get(path).await.status, 200);
     server.put(path, &[], "x").await.problem(400, "bad_request");
@@ -417,13 +419,14 @@ async fn a_write_that_was_sent_twice_reads_as_one_value() {
     let read = server.get(ITEM).await;
     assert_eq!((read.status.as_u16(), &read.body[..]), (200, &b"same"[..]));
     assert_eq!(read.header("kinfold-siblings"), "2");
-    // A deletion takes what its context covers: here one of the two, and then the other.
+    // A delete removes the siblings that its causal context covers: first one of the two, then the
+    // other.
     for (token, left) in [(&*second, 300), (read.header("kinfold-context"), 404)] {
         let deleted = server.delete(ITEM, &[("kinfold-context", token)]).await;
         assert_eq!(deleted.status, 204);
         assert_eq!(server.get(ITEM).await.status, left);
     }
-    // Bytes of another type are another value.
+    // Identical bytes with different content types are distinct values.
     server.write(ITEM, "same").await;
     server.put(ITEM, &[("content-type", "text/csv")], "same").await;
     assert_eq!(server.get(ITEM).await.status, 300);

@@ -1,4 +1,4 @@
-//! Tests of early refusals, and of what happens to their connections.
+//! Tests of request size limits, early rejection, and the state of the connection afterwards.
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -6,7 +6,8 @@ use super::*;
 
 const ITEM: &str = "/v1/tables/raw/items/k";
 
-/// Sends these bytes and reads until the text occurs or the server closes.
+/// Sends `request` on a new TCP connection and reads until `delimiter` arrives or the server closes
+/// the connection.
 pub async fn raw(server: &Server, request: &[u8], until: &str) -> (TcpStream, String) {
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(request).await.unwrap();
@@ -33,8 +34,8 @@ async fn values_at_the_limit_and_over_it() {
     let reply = server.put(ITEM, &[], vec![7; 1000]).await;
     assert_eq!(reply.status, 204);
     for size in [1001, 3 << 20] {
-        // The client writes its whole body before it reads: it must still get the answer, not a
-        // reset.
+        // A client that writes its whole body before reading must still get the response, not a
+        // connection reset.
         let reply = server.put(ITEM, &[], vec![7; size]).await;
         let detail = reply.problem(413, "too_large");
         assert!(detail.contains("1000"), "{detail}");
@@ -51,7 +52,7 @@ async fn a_proxy_can_send_all_of_a_body_that_nobody_wants() {
     let head = format!("PUT {ITEM} HTTP/1.1\r\nHost: x\r\nContent-Length: {length}\r\n\r\n");
     let mut stream = TcpStream::connect(server.address).await.unwrap();
     stream.write_all(head.as_bytes()).await.unwrap();
-    // The client reads the answer only when it has sent everything.
+    // Like some proxies, this client reads the response only after it has sent the whole body.
     let piece = vec![7; 1 << 20];
     for _ in 0..length / piece.len() {
         stream.write_all(&piece).await.expect("the connection stays open");
@@ -94,7 +95,8 @@ async fn a_refused_expectation_ends_the_connection() {
     );
     let (mut stream, text) = raw(&server, request.as_bytes(), "bad_request").await;
     assert!(text.starts_with("HTTP/1.1 400"), "{text}");
-    // The server cannot know whether these bytes are the body or the next request.
+    // The server cannot know whether these bytes are the request body or the next request, so it
+    // must not respond to them.
     let _ =
         stream.write_all(b"GET /healthz HTTP/1.1\r\nHost: x\r\n\r\n".repeat(2).as_slice()).await;
     let mut rest = Vec::new();
@@ -114,10 +116,10 @@ async fn chunks_stop_at_the_limit() {
         request.extend_from_slice(&[b'x'; 400]);
         request.extend_from_slice(b"\r\n");
     }
-    // The last chunk never comes.
+    // The final chunk is never sent: the server must reject the request without waiting for it.
     let (_, text) = raw(&server, &request, "too_large").await;
     assert!(text.starts_with("HTTP/1.1 413"), "{text}");
-    // A body in several chunks within the limit is kept whole and in order.
+    // A chunked body within the size limit is reassembled in order.
     let mut request =
         format!("PUT {ITEM} HTTP/1.1\r\nHost: x\r\nTransfer-Encoding: chunked\r\n\r\n")
             .into_bytes();
@@ -130,7 +132,7 @@ async fn chunks_stop_at_the_limit() {
 #[tokio::test]
 async fn a_refusal_leaves_the_connection_usable() {
     let server = serve().await;
-    // The body arrives after the head, and the server does not need it.
+    // The server rejects the request from its headers alone. The body arrives afterwards.
     let request = format!("PUT {ITEM}?x=1 HTTP/1.1\r\nHost: x\r\nContent-Length: 5\r\n\r\n");
     let (mut stream, text) = raw(&server, request.as_bytes(), "bad_request").await;
     assert!(text.starts_with("HTTP/1.1 400"), "{text}");
@@ -164,7 +166,7 @@ async fn a_truncated_body_writes_nothing() {
     stream.write_all(request.as_bytes()).await.unwrap();
     stream.shutdown().await.unwrap();
     let mut rest = Vec::new();
-    // The server may or may not send something more.
+    // Wait for the server to close the connection, ignoring any response.
     let _ = stream.read_to_end(&mut rest).await;
     server.get(ITEM).await.problem(404, "not_found");
 }
@@ -249,7 +251,7 @@ async fn whatever_reads_a_heavy_item_has_its_turn_and_nothing_else_waits() {
         "/v1/tables/sorted/items/p",
     ];
     for path in reads {
-        // Each request gives its room back.
+        // Each read releases its memory permit, so the next one can proceed.
         assert_eq!(server.get(path).await.status, 200, "{path}");
     }
     let room = server.gate.rooms.wait(u64::from(u32::MAX), &mut 60_000).await;
@@ -270,7 +272,7 @@ async fn whatever_reads_a_heavy_item_has_its_turn_and_nothing_else_waits() {
     let answered = server.send(Method::POST, "/v1/batch?timeout_ms=200", &json, batch).await.json();
     let statuses = [0, 1].map(|place| answered["answers"][place]["status"].clone());
     assert_eq!(statuses, [503, 404], "{answered}");
-    // A blind write reads nothing, and other items are light.
+    // Blind writes and reads of small items need no memory permit.
     assert_eq!(server.put(ITEM, &[], "v").await.status, 204);
     assert_eq!(server.get("/v1/tables/raw/items/other").await.status, 404);
     drop(room);

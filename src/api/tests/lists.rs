@@ -1,4 +1,4 @@
-//! Tests of lists, page by page and as a stream.
+//! Tests of scans and range queries, both paginated and streamed.
 
 use std::collections::BTreeSet;
 
@@ -119,7 +119,7 @@ async fn cursors_lead_through_all_and_go_with_their_list() {
     }
     let made_up = server.get("/v1/tables/sorted/items?cursor=None").await;
     made_up.problem(400, "invalid_cursor");
-    // A table that is made again is another table.
+    // Dropping and recreating a table invalidates its cursors.
     let ended = server.delete("/v1/tables/sorted?confirm=sorted", &[]).await;
     assert!(ended.status.is_success(), "{ended:?}");
     let made = server.put("/v1/tables/sorted", &[], "{\"sort_keys\":true}").await;
@@ -216,7 +216,7 @@ async fn what_a_list_cannot_be_is_refused() {
     let posted = server.post("/v1/tables/raw/items", "{}").await;
     posted.problem(405, "method_not_allowed");
     server.put(list, &[], "x").await.problem(400, "bad_request");
-    // There is one node.
+    // The cluster has one node, so `r=2` cannot be met.
     let two = format!("{list}?r=2");
     server.get(&two).await.problem(503, "quorum_unmet");
     let accept = [("accept", "application/x-ndjson")];

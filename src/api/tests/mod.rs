@@ -1,4 +1,4 @@
-//! Tests of the API over real TCP, in front of real nodes that keep everything in memory.
+//! Tests of the HTTP API over TCP, backed by real nodes with in-memory storage.
 
 mod access;
 mod admin;
@@ -10,7 +10,7 @@ mod limits;
 mod lists;
 mod openapi;
 mod refusals;
-// Left out in a rehearsal build, which has a setting that the docs do not list.
+// Skipped in `next-release` builds, which have an extra, undocumented setting.
 #[cfg(not(feature = "next-release"))]
 mod settings;
 mod strict;
@@ -35,7 +35,7 @@ use super::{Api, PeerHandler, dispatch};
 use crate::clock::ManualClock;
 use crate::metrics::Metrics;
 
-/// A running API and the node behind it.
+/// An API server on a local port, and the test cluster behind it.
 struct Server {
     address: std::net::SocketAddr,
     world: World,
@@ -43,7 +43,7 @@ struct Server {
     gate: Arc<Gate>,
 }
 
-/// An answer, read whole.
+/// An HTTP response with a fully buffered body.
 #[derive(Debug)]
 struct Reply {
     status: StatusCode,
@@ -68,8 +68,8 @@ impl Reply {
         serde_json::from_slice(&self.body).unwrap_or_else(|_| panic!("no JSON: {self:?}"))
     }
 
-    /// Checks that this is a well-formed problem of this status and code, and
-    /// returns its detail.
+    /// Asserts that the response is a well-formed problem+json error with this status and code.
+    /// Returns its detail.
     fn problem(&self, status: u16, code: &str) -> String {
         assert_eq!(self.status, status, "{self:?}");
         assert_eq!(self.header("content-type"), "application/problem+json");
@@ -123,7 +123,7 @@ async fn serve_world(world: World, guard: Guard) -> Server {
                 async move { Ok::<_, std::convert::Infallible>(api.handle(request, None).await) }
             });
             tokio::spawn(async move {
-                // In some tests the client breaks off.
+                // Ignore connection errors, because some tests disconnect mid-request.
                 let _ = connection
                     .serve_connection(TokioIo::new(stream), service)
                     .with_upgrades()
@@ -179,7 +179,7 @@ impl Server {
         self.send(Method::DELETE, path, headers, "").await
     }
 
-    /// A value without a conflict, and the token that came with it.
+    /// Writes a text value, asserts a 204 response, and returns the causal context token.
     async fn write(&self, path: &str, value: &'static str) -> String {
         let reply = self.put(path, &[("content-type", "text/plain")], value).await;
         assert_eq!(reply.status, 204, "{reply:?}");
@@ -219,7 +219,7 @@ async fn neither_clients_nor_upkeep_take_the_others_room() {
 
 #[test]
 fn counting_is_shared() {
-    // Metrics are behind an Arc, and the API is used from many tasks at once.
+    // Both types are shared between concurrent tasks.
     fn shared<T: Send + Sync>() {}
     shared::<Metrics>();
     shared::<Api>();

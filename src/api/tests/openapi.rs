@@ -1,4 +1,4 @@
-//! Checks that the API does what `openapi.json` says.
+//! Checks that the HTTP API matches `openapi.json`.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,8 @@ use crate::openapi::document;
 
 const ITEM: &str = "/v1/tables/{table}/items/{partition_key}";
 
-/// The DynamoDB API has Amazon's description, and the records of a history are for backups alone.
+/// Routes omitted from the OpenAPI document: AWS documents the DynamoDB API, and history records
+/// are only for backups.
 const LEFT_OUT: [&str; 2] = ["/", "/v1/tables/{table}/records"];
 
 #[test]
@@ -34,7 +35,7 @@ fn every_path_is_described_with_its_methods() {
     assert_eq!(published, paths.keys().map(String::as_str).collect());
 }
 
-/// Collects every `$ref` in this value.
+/// Recursively collects the target of every `$ref` in `value`.
 fn references<'a>(value: &'a Value, found: &mut BTreeSet<&'a str>) {
     found.extend(value["$ref"].as_str());
     let members = value.as_object().into_iter().flat_map(|all| all.values());
@@ -54,7 +55,7 @@ fn what_is_named_is_there() {
     }
 }
 
-/// The schema of a body of this type.
+/// Returns the schema that an OpenAPI request body or response declares for `content_type`.
 fn schema<'a>(of: &'a Value, content_type: &str) -> &'a Value {
     let content = &of["content"];
     let media = content.get(content_type).or_else(|| content.get("*/*"));
@@ -79,7 +80,7 @@ async fn a_value_is_sent_and_given_as_its_client_says() {
         let path = &format!("/v1/tables/raw/items/{place}");
         let reply = server.put(path, &[("content-type", content_type)], value).await;
         assert_eq!(reply.status, 204, "{reply:?}");
-        // The body is declared as bytes, so that generated clients do not change it.
+        // The request body is declared as binary, so that generated clients do not re-encode it.
         let bytes = json!({"type": "string", "format": "binary"});
         assert_eq!(*schema(&item["put"]["requestBody"], content_type), bytes);
 

@@ -1,5 +1,5 @@
-//! Tests of what clients are told when a node refuses a request: status, code, and whether a write
-//! may be stored.
+//! Tests of error responses: the HTTP status, the error code, and whether the write may have been
+//! stored.
 
 use http_body_util::BodyExt;
 use hyper::Method;
@@ -34,7 +34,7 @@ async fn a_refusal_says_whether_a_write_may_be_stored() {
             let body = body.collect().await.unwrap().to_bytes();
             let told: Value = serde_json::from_slice(&body).unwrap();
             assert_eq!((parts.status.as_u16(), &told["code"]), (status, &code.into()));
-            // A client that repeats a request because of this header must do no harm.
+            // `Retry-After` must only be sent when a retry is safe.
             let may_repeat = parts.headers.contains_key("retry-after");
             assert_eq!(may_repeat, status == 503, "{refusal:?}");
             let has_reason = parts.headers.contains_key(RECONCILE_ERROR);

@@ -1,4 +1,4 @@
-//! Checks that `docs/config.md` describes a table's settings as [`SETTINGS`] does.
+//! Checks that the table settings documented in `docs/config.md` match [`CLUSTER_CONFIG`].
 
 use std::fs;
 use std::path::Path;
@@ -8,10 +8,11 @@ use serde_json::Value;
 use crate::openapi::default_of;
 use crate::protocol::catalog::settings::{Kind, SETTINGS, SettingInfo};
 
-/// With this variable the test writes the file anew.
+/// Environment variable that makes the test regenerate the documentation instead of checking it.
 const PIN: &str = "KINFOLD_PIN";
 
-/// Checks the part of a file between `after` and the next `before`.
+/// Asserts that the text of `file` between the marker `after` and the next marker `before` equals
+/// `wanted`.
 fn assert_between(file: &str, after: &str, before: &str, wanted: &str) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(file);
     let text = fs::read_to_string(&path).unwrap_or_else(|error| panic!("{file}: {error}"));
@@ -31,7 +32,7 @@ fn assert_between(file: &str, after: &str, before: &str, wanted: &str) {
     );
 }
 
-/// A size as people write it.
+/// Formats a byte count, in MiB if it is an exact multiple.
 fn size(bytes: u64) -> String {
     match bytes % (1 << 20) {
         0 => format!("{}MiB", bytes >> 20),
@@ -39,7 +40,7 @@ fn size(bytes: u64) -> String {
     }
 }
 
-/// The line of a setting in the table of `docs/config.md`.
+/// Formats a setting as a row of the Markdown table in `docs/config.md`.
 fn line(setting: &SettingInfo) -> String {
     let SettingInfo { name, help, .. } = setting;
     let default = match (setting.kind, default_of(setting)) {

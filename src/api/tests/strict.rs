@@ -1,4 +1,4 @@
-//! Tests of the contract for items of strict tables.
+//! Tests of the HTTP API for items in strict tables.
 
 mod derived;
 mod operations;
@@ -23,7 +23,7 @@ async fn serve_strict() -> Server {
     server
 }
 
-/// The headers by which a client tells which state of the item an answer is about.
+/// Returns the response headers that identify an item version: ETag, version number and context.
 fn state(reply: &Reply) -> [String; 3] {
     ["etag", "kinfold-version", "kinfold-context"].map(|name| reply.header(name).to_owned())
 }
@@ -223,7 +223,7 @@ async fn a_read_waits_until_the_item_is_another_one() {
     let unchanged = server.get_with(&short, &same).await;
     assert_eq!((unchanged.status.as_u16(), state(&unchanged)), (304, state(&made)));
     let change = async {
-        // Whichever comes first, the answer is the same.
+        // The response is the same whether the long poll or the write arrives first.
         tokio::task::yield_now().await;
         server.put("/v1/tables/locks/items/other", &[], "x").await;
         server.put(ITEM, &[], "b").await
@@ -244,7 +244,7 @@ async fn a_read_waits_until_the_item_is_another_one() {
     }
 }
 
-/// Sends a batch, and returns its answers.
+/// Sends a batch and returns the HTTP response together with the per-request results.
 async fn batch(server: &Server, headers: &[(&str, &str)], requests: Value) -> (Reply, Vec<Value>) {
     let body = json!({ "requests": requests }).to_string();
     let reply = server.send(Method::POST, "/v1/batch", headers, body).await;
@@ -337,7 +337,7 @@ fn tag_of(reply: &Reply) -> &str {
     reply.header("etag")
 }
 
-/// Lets time pass for the node.
+/// Advances the test clock by `ms` milliseconds while ticking the nodes.
 async fn pass(server: &Server, ms: u64) {
     let until_ms = server.world.clock.now().monotonic_ms + ms;
     let clock = server.world.clock.clone();
@@ -362,7 +362,7 @@ async fn an_item_ends_when_its_write_or_its_table_says_so() {
     assert_eq!(server.get(ITEM).await.status, 200);
     pass(&server, 11_000).await;
     let stale = format!("{ITEM}?stale=true");
-    // Nobody asks for the item itself, and it goes all the same.
+    // Background expiry removes the item even though no request accesses it.
     for _ in 0..10 {
         pass(&server, 100).await;
     }

@@ -1,7 +1,7 @@
-//! Real nodes over stores in memory, in one process.
+//! An in-process test cluster of real nodes with in-memory stores.
 //!
-//! Promises: their clock moves only when a test moves it, so nothing times out by itself; a node
-//! alone is ready at once. Its modules are in plain Rust, see [`modules`].
+//! Guarantees: the clock only advances when a test advances it, so nothing times out on its own. A
+//! single node is ready immediately. The merge modules are native Rust fakes, see [`modules`].
 
 pub mod modules;
 
@@ -22,20 +22,20 @@ use crate::protocol::message::Message;
 use kinfold_store::memory::MemoryStore;
 use kinfold_transport::Transport;
 
-/// When the nodes are made, in milliseconds since 1970.
+/// The initial time of the test clock, in milliseconds since the Unix epoch.
 pub const BEGIN_MS: u64 = 1_700_000_000_000;
-/// How far the clock moves at a time while nodes find each other.
+/// The clock advances by this many milliseconds between checks of a wait condition.
 const STEP_MS: u64 = 20;
-/// In how many such steps they must have done so.
+/// A wait fails after this many clock steps.
 const MAX_STEPS: u32 = 10_000;
 
-/// Connects the nodes of a world.
+/// An in-memory network between the nodes of a test cluster.
 struct Wires {
     ends: Mutex<BTreeMap<Address, Weak<Node>>>,
     are_cut: AtomicBool,
 }
 
-/// A node's end of the wires.
+/// One node's connection to the test network.
 struct End {
     wires: Arc<Wires>,
     node: NodeId,
@@ -50,15 +50,15 @@ impl Transport for End {
         let to = self.wires.ends.lock().unwrap().get(address).cloned();
         let (from, is_cut) = (self.node, self.wires.are_cut.load(Ordering::Relaxed));
         if let Some(to) = to.and_then(|to| to.upgrade()).filter(|_| !is_cut) {
-            // The node that sends is in the middle of a step.
+            // Deliver asynchronously, because the sender is still inside a state machine step.
             tokio::spawn(async move { to.step(Input::Peer { from, message }) });
         }
     }
 }
 
-/// Some nodes of a cluster.
+/// An in-process cluster with a manual clock.
 pub struct World {
-    /// The first one serves the tests' requests.
+    /// The cluster's nodes. The first one serves the test's HTTP requests.
     pub nodes: Vec<Arc<Node>>,
     /// The metrics of the first node.
     pub metrics: Arc<Metrics>,
@@ -66,7 +66,7 @@ pub struct World {
     wires: Arc<Wires>,
 }
 
-/// The tables that every world has.
+/// Returns the tables that every test cluster starts with.
 fn tables() -> BTreeMap<String, TableDefinition> {
     let plain = || TableDefinition {
         r: QuorumSize::Count(1),
@@ -91,12 +91,12 @@ fn tables() -> BTreeMap<String, TableDefinition> {
 }
 
 impl World {
-    /// A node alone, which is ready.
+    /// Starts a single-node cluster and waits until it is ready.
     pub async fn new() -> Self {
         World::of(&["a"]).await
     }
 
-    /// The nodes of a cluster, once all of them are ready.
+    /// Starts a cluster with these node names and waits until all nodes are ready.
     pub async fn of(names: &[&str]) -> Self {
         let world = World::starting(names);
         world.cut(false);
@@ -115,8 +115,7 @@ impl World {
         world
     }
 
-    /// Nodes that have only just been made: they know of no cluster, and the wires between them are
-    /// cut.
+    /// Starts nodes that are partitioned from each other and have not formed a cluster yet.
     pub fn starting(names: &[&str]) -> Self {
         let clock = ManualClock::default();
         clock.advance_ms(BEGIN_MS);
@@ -126,18 +125,20 @@ impl World {
         World { nodes, metrics: metrics.swap_remove(0), clock, wires }
     }
 
-    /// A table's definition, as the first node knows it.
+    /// Returns a table's definition from the first node's catalog, or `None` if there is no such
+    /// table.
     pub fn definition(&self, table: &str) -> Option<TableDefinition> {
         let tables = self.nodes[0].tables();
         tables.get(table).map(|table| table.definition.clone())
     }
 
-    /// Cuts all wires between the nodes, or mends them.
+    /// Partitions all nodes from each other, or heals the partition.
     pub fn cut(&self, are_cut: bool) {
         self.wires.are_cut.store(are_cut, Ordering::Relaxed);
     }
 
-    /// Lets time pass until this holds for every node.
+    /// Advances the clock until `condition` is true for every node. Panics after `MAX_CLOCK_STEPS`
+    /// steps.
     pub async fn pass_until(&self, holds: impl Fn(&Node) -> bool) {
         for _ in 0..MAX_STEPS {
             if self.nodes.iter().all(|node| holds(node)) {
@@ -146,7 +147,7 @@ impl World {
             self.clock.advance_ms(STEP_MS);
             for node in &self.nodes {
                 node.step(Input::Tick);
-                // What nodes say to each other, and what their stores answer, is on its way.
+                // Yield so that in-flight peer messages and store replies are delivered.
                 tokio::task::yield_now().await;
             }
         }
@@ -154,7 +155,7 @@ impl World {
     }
 }
 
-/// Makes one of these nodes and lets it look for the others.
+/// Starts the node `name`, with all of `names` as its seed nodes.
 fn start(
     name: &str,
     names: &[&str],

@@ -1,5 +1,5 @@
-//! Numbers against an independent decimal library, and values through their JSON. Expressions are tested with
-//! their parser, in `src/dynamodb/tests`.
+//! Tests numbers against an independent decimal library, and values through JSON round trips.
+//! Expressions are tested with their parser in the `dynamodb` crate.
 
 use bigdecimal::BigDecimal;
 use proptest::prelude::*;
@@ -9,7 +9,7 @@ use crate::edit::{Action, Edit, Edited, Left, Report, Returns, carry_out};
 use crate::schema::{Index, Key, Keys, Shape};
 use crate::{Attributes, Fault, Number, Value, json, size_of_item};
 
-/// Texts of numbers. Exponents are mostly near each other, so that sums have a result.
+/// Generates number literals. Most exponents are close together, so that sums fit in 38 digits.
 fn text() -> impl Strategy<Value = String> {
     let exponent = prop_oneof![4 => -4..4, 1 => -175..135];
     let digits = prop_oneof!["[0-9]{1,20}(\\.[0-9]{0,20})?", "\\.?[09]{1,39}", "[01]{1,2}"];
@@ -24,7 +24,7 @@ fn exact(number: &Number) -> BigDecimal {
     number.to_string().parse().expect("a number")
 }
 
-/// Whether DynamoDB has this number.
+/// Returns whether the number is within DynamoDB's range and precision.
 fn fits(number: &BigDecimal) -> bool {
     let [least, beyond] = ["1e-130", "1e126"].map(|it| it.parse::<BigDecimal>().expect("a number"));
     let is_zero = *number == BigDecimal::default();
@@ -217,7 +217,7 @@ fn decoding_rejects_unbounded_nesting() {
         let decoded = postcard::from_bytes::<T>(&level.repeat(1_000_000));
         assert_eq!(decoded.err(), Some(postcard::Error::SerdeDeCustom));
     }
-    // A level is the index of a recursive variant, and what precedes its recursive field.
+    // Each nesting level is encoded as the variant index plus the fields before the recursive one.
     assert_rejected::<Operand>(&[2]);
     for level in [&[4][..], &[5, 1], &[6, 1]] {
         assert_rejected::<Condition>(level);

@@ -1,8 +1,11 @@
-//! Takes items from the old table to the new one: all of them, some, or those that differ.
+//! Copies items from the source table to the target table: all items, given keys, or only the items
+//! that differ.
 //!
-//! Promises: an item is read before it is sent, and nobody sends another state of it at the same time,
-//! so the new table gets the later state last; an item that cannot go over is named, and the others
-//! still go; besides pages, a comparison holds some sixteen bytes for each item.
+//! Guarantees:
+//! - Only one thread at a time reads and sends a given item, so the target receives its newest
+//!   state last.
+//! - An item that cannot be converted is reported and does not stop the others.
+//! - Apart from the pages in flight, a comparison uses about 16 bytes of memory per item.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -28,52 +31,52 @@ use crate::protocol::siblings::{SiblingSet, Version};
 use crate::source::{Cluster, Found, Part, Source};
 use crate::{BackupError, Progress, Watcher};
 
-/// Into how many parts a table is cut, which threads take one after the other.
+/// Number of segments that a table scan is split into. Worker threads take one segment at a time.
 const PARTS: u32 = 64;
-/// How many items are asked for by their keys at a time.
+/// Maximum number of keys per batch read.
 const TOGETHER: usize = 250;
-/// A parcel is closed when it has this many bytes.
+/// A write batch is sent once it reaches this size.
 const PARCEL_BYTES: usize = 4 << 20;
-/// How many items that cannot go over are named at most.
+/// Maximum number of unconvertible items that the error lists by name.
 const NAMED: usize = 1_000;
-/// How often whoever waits is told of the progress.
+/// Interval between calls to the progress callback.
 const TOLD_EVERY: Duration = Duration::from_millis(100);
-/// Items that end within this time, in microseconds, do not count as different: one of the tables may
-/// have ended them already.
+/// Items that expire within this many microseconds are not counted as mismatches, because one of
+/// the two tables may have expired them already.
 const SOON_US: u64 = 60_000_000;
 
-/// What all threads and steps add up.
+/// Counters shared by all threads and phases of a table copy.
 #[derive(Default)]
 struct Tally {
-    /// How many items the old table had when it was last read through.
+    /// Number of items in the source table at its last full scan.
     items: AtomicU64,
-    /// How many items were written or deleted in the new one.
+    /// Number of items written to or deleted from the target table.
     sent: AtomicU64,
     conflicts: Mutex<Conflicts>,
 }
 
-/// Items that cannot go over.
+/// Items that cannot be converted for the target table, with the reasons.
 #[derive(Default)]
 struct Conflicts {
     named: BTreeMap<String, String>,
-    /// How many there are besides.
+    /// Number of conflicts beyond `MAX_LISTED_CONFLICTS`.
     more: u64,
 }
 
-/// An item, and what the new table should have of it: nothing, if the set is empty.
+/// An item key and the state to write to the target table. An empty sibling set deletes the item.
 type Wanted = (ItemKey, SiblingSet);
 
-/// What a thread does with a part of the work.
+/// Callback that a worker thread runs for each unit of work.
 type Work<'w, P> = dyn Fn(&Source, P) -> Result<(), BackupError> + Sync + 'w;
 
-/// Takes items over.
+/// Copies items from the source table to the target table, with one thread per connection.
 pub struct Carrier<'a> {
     pub sources: Vec<Source>,
     pub old: &'a Found,
     partitions: u32,
     clock: ClusterClock,
     target: &'a Target,
-    /// How many owners must agree on an item of the old table.
+    /// Read quorum for the source table.
     r: u32,
     tally: Arc<Tally>,
 }
@@ -102,8 +105,8 @@ impl<'a> Carrier<'a> {
         }
     }
 
-    /// The same, for the time in which clients wait: `r` owners must agree on each item, and the work
-    /// goes beside other clients' requests.
+    /// Returns a copier for the cutover, during which client writes are blocked. It reads with
+    /// quorum `r` and at foreground priority.
     pub fn in_haste(&self, r: u32) -> Carrier<'a> {
         Carrier {
             sources: self.sources.iter().map(Source::urgent).collect(),
@@ -113,18 +116,18 @@ impl<'a> Carrier<'a> {
         }
     }
 
-    /// The name of this run, as the new table has it.
+    /// Returns the id of this copy run, as stored in the target table's `restoring` setting.
     pub fn run(&self) -> &str {
         &self.target.run
     }
 
-    /// How many items there are, and how many were sent.
+    /// Returns the number of items in the source table and the number sent so far.
     pub fn told(&self) -> (u64, u64) {
         let Tally { items, sent, .. } = &*self.tally;
         (items.load(Ordering::Relaxed), sent.load(Ordering::Relaxed))
     }
 
-    /// Fails if some items could not go over.
+    /// Fails if any item could not be converted for the target table.
     pub fn check_conflicts(&self) -> Result<(), BackupError> {
         let conflicts = lock(&self.tally.conflicts);
         if conflicts.named.is_empty() {
@@ -138,12 +141,12 @@ impl<'a> Carrier<'a> {
         })
     }
 
-    /// The key of an item in no table.
+    /// Converts a client key to an `ItemKey` with a placeholder table id.
     pub fn key(key: &Key) -> ItemKey {
         ItemKey::new(TableId(0), key.partition(), key.sort())
     }
 
-    /// Copies the whole table, of which the new one has nothing.
+    /// Copies every item into the empty target table.
     pub fn copy(&self, watch: Watcher<'_>) -> Result<(), BackupError> {
         self.each_page(&self.old.name, self.r, false, watch, &|source, pieces| {
             let wanted = self.wanted(pieces);
@@ -152,7 +155,7 @@ impl<'a> Carrier<'a> {
         })
     }
 
-    /// Copies what differs, and returns how many items that were.
+    /// Compares the two tables, copies the items that differ and returns their number.
     pub fn compare(&self, watch: Watcher<'_>) -> Result<u64, BackupError> {
         self.tally.items.store(0, Ordering::Relaxed);
         *lock(&self.tally.conflicts) = Conflicts::default();
@@ -176,7 +179,7 @@ impl<'a> Carrier<'a> {
         Ok(differing.into_inner())
     }
 
-    /// Copies these items as they are now.
+    /// Copies the current state of the given items.
     pub fn refresh(&self, keys: Vec<ItemKey>, watch: Watcher<'_>) -> Result<(), BackupError> {
         let keys: BTreeSet<ItemKey> = keys.into_iter().collect();
         let keys: Vec<ItemKey> = keys.into_iter().collect();
@@ -192,8 +195,8 @@ impl<'a> Carrier<'a> {
         self.tally.items.fetch_add(items, Ordering::Relaxed);
     }
 
-    /// Those of these items of which the new table has something else; and how many of them count as
-    /// different.
+    /// Returns the items whose state differs in the target table, and their number excluding items
+    /// that are about to expire.
     fn differing(
         &self,
         source: &Source,
@@ -223,7 +226,8 @@ impl<'a> Carrier<'a> {
         Ok((other, different))
     }
 
-    /// What the new table should have of these items, but for those that cannot go over.
+    /// Converts source items for the target table. Items that cannot be converted are recorded as
+    /// conflicts and skipped.
     fn wanted(&self, pieces: Vec<Piece>) -> Vec<Wanted> {
         let now_us = self.clock.now_us();
         let wanted = pieces.into_iter().filter_map(|piece| {
@@ -255,7 +259,8 @@ impl<'a> Carrier<'a> {
         wanted.collect()
     }
 
-    /// What an item becomes, or why it cannot go over.
+    /// Converts one source item to the state to store in the target table, or returns the reason
+    /// why that is impossible.
     fn made(&self, key: &ItemKey, set: SiblingSet, now_us: u64) -> Result<SiblingSet, String> {
         let dot = self.dot(&set);
         let (response, state) = self.target.view.shown(key, set, now_us);
@@ -285,7 +290,8 @@ impl<'a> Carrier<'a> {
         Ok(SiblingSet::delta(&Context::new(), dot, version))
     }
 
-    /// The dot of a copied item. Items of strict tables have their versions there, which they keep.
+    /// Returns the dot for a copied item. An item from a strict table keeps its dot, which encodes
+    /// the item version.
     fn dot(&self, set: &SiblingSet) -> Dot {
         let first = set.siblings().next().map(|(dot, _)| dot);
         let actor = Actor { node: NodeId::of("a copy"), epoch: Epoch(0) };
@@ -293,7 +299,7 @@ impl<'a> Carrier<'a> {
         first.filter(|_| is_strict).unwrap_or(Dot { actor, counter: 1 })
     }
 
-    /// Sends items to the new table.
+    /// Writes items to the target table in batches.
     fn send(&self, source: &Source, items: Vec<Wanted>) -> Result<(), BackupError> {
         let Target { name, run, .. } = self.target;
         let count = items.len() as u64;
@@ -309,7 +315,7 @@ impl<'a> Carrier<'a> {
         Ok(())
     }
 
-    /// Reads a whole table, and hands over each page.
+    /// Scans a table in parallel segments and calls `on_page` for each page.
     fn each_page(
         &self,
         table: &str,
@@ -334,7 +340,8 @@ impl<'a> Carrier<'a> {
         })
     }
 
-    /// Has one thread for each source work through these parts.
+    /// Processes `tasks` on one thread per connection and reports progress until all have finished
+    /// or one has failed.
     fn on_all<'p, P: Sync>(
         &self,
         parts: &'p [P],
@@ -384,7 +391,7 @@ impl<'a> Carrier<'a> {
     }
 }
 
-/// The key of an item.
+/// Returns the item key of a stream record, or `None` if the record is not about an item.
 fn key_of(piece: &Piece) -> Option<&ItemKey> {
     match piece {
         Piece::Item(key, ..) | Piece::State(key, _) => Some(key),
@@ -392,11 +399,11 @@ fn key_of(piece: &Piece) -> Option<&ItemKey> {
     }
 }
 
-/// Reads these items, in their order.
+/// Reads the items with the given keys, preserving their order.
 fn read(source: &Source, table: &str, r: u32, keys: &[ItemKey]) -> Result<Vec<Piece>, BackupError> {
     let mut pieces = Vec::with_capacity(keys.len());
     while pieces.len() < keys.len() {
-        // A node answers for one item at least.
+        // A node may return fewer items than requested, but always at least one.
         let some = source.items(table, r, &keys[pieces.len()..])?;
         if some.is_empty() {
             return Err(copies::CopyError::Short.into());

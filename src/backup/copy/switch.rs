@@ -1,8 +1,10 @@
-//! Has the new table take the old one's place.
+//! Cutover from the source table to the target table at the end of a table copy.
 //!
-//! Promises: before the rest is copied, every node has on its disk that the old table takes no more
-//! writes, so none takes one later, whenever it was away; the new table is opened only when both are
-//! equal; if something fails before that, the old one takes writes again.
+//! Guarantees:
+//! - Before the final changes are copied, every node has persisted that the source table is
+//!   read-only, so no node accepts a write later, even after downtime.
+//! - The target table is opened to clients only once both tables are equal.
+//! - If the cutover fails before that, the source table becomes writable again.
 
 use std::time::Duration;
 
@@ -14,16 +16,15 @@ use crate::clock::Stopwatch;
 use crate::source::Source;
 use crate::{BackupError, Watcher};
 
-/// How long to wait until every node has stored that the old table takes no more writes, and how long
-/// until it has got what others kept for it.
+/// Timeout for every node to persist that the source table is read-only, and separately for hinted
+/// handoff to drain.
 const MAX_WAIT: Duration = Duration::from_secs(20);
-/// How long to wait before nodes are asked again.
 const WAIT: Duration = Duration::from_millis(100);
-/// How often the tables are compared, since each time what differs is copied again.
+/// Maximum number of comparison passes. Each pass copies the items that still differ.
 const MAX_COMPARED: u32 = 5;
 
-/// Refuses to switch while a node is away: it could take writes to the old table when it is back. Then
-/// waits until others have given it what was written meanwhile.
+/// Fails if a node is down, because it could accept writes to the source table when it returns.
+/// Then waits for hinted handoff to drain.
 pub fn check_members(sources: &[Source], table: &str) -> Result<(), BackupError> {
     let members = sources[0].members()?;
     let away = members.iter().filter(|member| !member.is_up);
@@ -34,7 +35,7 @@ pub fn check_members(sources: &[Source], table: &str) -> Result<(), BackupError>
     }
 }
 
-/// Waits until the nodes that are asked keep no writes for others.
+/// Waits until none of the given nodes has pending hints.
 fn wait_for_hints(sources: &[Source]) -> Result<(), BackupError> {
     let begun = Stopwatch::start();
     for source in sources {
@@ -48,7 +49,8 @@ fn wait_for_hints(sources: &[Source]) -> Result<(), BackupError> {
     Ok(())
 }
 
-/// Has the new table take the old one's place. `r` owners must agree on what the old one has.
+/// Blocks writes to the source table, copies the remaining changes with read quorum `r` and opens
+/// the target table to clients.
 pub fn switch(
     plan: &CopyPlan,
     carrier: &Carrier<'_>,
@@ -57,7 +59,7 @@ pub fn switch(
     watch: Watcher<'_>,
 ) -> Result<(), BackupError> {
     let source = follower.source.clone();
-    // Much may have happened since the copy began.
+    // A node may have gone down since the copy started.
     check_members(&carrier.sources, &plan.from)?;
     let carrier = carrier.in_haste(r);
     let moved = close(&source, plan, &carrier.sources)
@@ -71,12 +73,13 @@ pub fn switch(
             source: Box::new(error),
         });
     }
-    // From here on the old table stays closed: the new one may be open already.
+    // From here on the source table stays read-only even on error, because the target table may
+    // already be open.
     source.change_table(&plan.to, &json!({"restoring": null}))?;
     Ok(())
 }
 
-/// Has the old table refuse writes, and waits until every node has stored that.
+/// Makes the source table read-only and waits until every node has persisted that.
 fn close(source: &Source, plan: &CopyPlan, sources: &[Source]) -> Result<(), BackupError> {
     let begun = Stopwatch::start();
     let has_time = || begun.elapsed_ns() < MAX_WAIT.as_nanos() as u64;
@@ -99,8 +102,8 @@ fn close(source: &Source, plan: &CopyPlan, sources: &[Source]) -> Result<(), Bac
     wait_for_hints(sources)
 }
 
-/// Has the old table take writes again, unless another run has taken over, which needs it closed.
-/// Returns whether it does.
+/// Makes the source table writable again. Returns false if that fails, or if another copy run has
+/// taken over and needs the table read-only.
 fn open_again(source: &Source, plan: &CopyPlan, run: &str) -> bool {
     let Ok(tables) = source.tables() else {
         return false;
@@ -111,7 +114,7 @@ fn open_again(source: &Source, plan: &CopyPlan, run: &str) -> bool {
     !is_taken && source.change_table(&plan.from, &open).is_ok()
 }
 
-/// Fails if somebody has had the old table take writes again meanwhile.
+/// Fails if another client made the source table writable again during the cutover.
 fn check_closed(source: &Source, plan: &CopyPlan) -> Result<(), BackupError> {
     let tables = source.tables()?;
     let old = tables.iter().find(|table| table.name == plan.from);
@@ -122,7 +125,7 @@ fn check_closed(source: &Source, plan: &CopyPlan) -> Result<(), BackupError> {
     }
 }
 
-/// Compares the tables until they are equal.
+/// Repeats the compare-and-copy pass until the two tables are equal.
 fn equal(carrier: &Carrier<'_>, plan: &CopyPlan, watch: Watcher<'_>) -> Result<(), BackupError> {
     for _ in 0..MAX_COMPARED {
         let differing = carrier.compare(watch)?;

@@ -1,4 +1,4 @@
-//! Makes the new table, or takes one that is there and empty, and closes it to clients.
+//! Creates the target table of a copy, or reuses an existing empty table, and closes it to clients.
 
 use serde_json::{Map, Value, json};
 
@@ -11,36 +11,37 @@ use crate::protocol::id::{ItemKey, TableId};
 use crate::source::{Cluster, Found, Source};
 use crate::view::{Module, Ready, View};
 
-/// The reconciler whose numbers `counter` goes on with.
+/// Counter reconciler of eventual tables. A copy converts it to `STRICT_COUNTER`.
 const EVENTUAL_COUNTER: &str = "pn-counter";
 const STRICT_COUNTER: &str = "counter";
-/// What the new table does not take over from the old one.
+/// Table settings that the target table does not inherit from the source table.
 const NOT_TAKEN: [&str; 6] =
     ["name", "folds_with", "restoring", "moved_to", "check_values", consistency::NAME];
 
-/// The new table.
+/// The table that a copy writes to.
 pub struct Target {
     pub name: String,
-    /// The value of its setting `restoring`.
+    /// Id of this copy run, stored in the table's `restoring` setting.
     pub run: String,
-    /// Whether an earlier run has begun to fill it.
+    /// Whether an earlier, interrupted run has already written to the table.
     pub resumed: bool,
     pub form: Form,
-    /// The old table's items as its clients see them.
+    /// Resolves the source table's siblings to the values that clients see.
     pub view: View,
 }
 
-/// What an item of the old table becomes.
+/// How an item of the source table is converted for the target table.
 pub enum Form {
-    /// The value that clients see.
+    /// Copy the resolved value that clients see.
     Value,
-    /// The state of the data type that both tables have.
+    /// Copy the internal state, because both tables have the same data type.
     State,
-    /// A number that the new table's data type sets.
+    /// Parse the value as an integer and apply it as a `set` operation of the target's data type.
     Number(Box<View>),
 }
 
-/// Makes the table, closed to clients until the value of `restoring` is gone.
+/// Creates or reuses the target table. The table stays closed to clients until its `restoring`
+/// setting is cleared.
 pub fn prepare(
     source: &Source,
     cluster: &Cluster,
@@ -74,7 +75,7 @@ pub fn prepare(
     Ok(Target { name: name.to_owned(), run: run.to_owned(), resumed, form, view })
 }
 
-/// The definition of a strict table like the old one.
+/// Derives the definition of the strict target table from the source table's definition.
 fn definition(old: &Found, module: Option<&Module>, run: &str) -> Map<String, Value> {
     let mut json = old.json.clone();
     let is_taken = |key: &String| !NOT_TAKEN.contains(&&**key) && !OF_EVENTUAL.contains(&&**key);
@@ -85,7 +86,7 @@ fn definition(old: &Found, module: Option<&Module>, run: &str) -> Map<String, Va
             json.remove("reconciler_digest");
         }
         Some(module) if module.is_data_type => {}
-        // There are no siblings to fold.
+        // A strict table has no siblings, so it needs no merge module.
         _ => {
             json.remove("reconciler");
             json.remove("reconciler_digest");
@@ -96,7 +97,8 @@ fn definition(old: &Found, module: Option<&Module>, run: &str) -> Map<String, Va
     json
 }
 
-/// Closes a table that is there already. Returns whether an earlier run has begun to fill it.
+/// Closes an existing table to clients so that it can be the copy target. Returns true if this
+/// resumes an earlier run.
 fn take(
     source: &Source,
     cluster: &Cluster,
@@ -117,7 +119,7 @@ fn take(
     let close = || source.change_table(name, &json!({ "restoring": run }));
     match &there.definition.restoring {
         Some(earlier) if earlier.starts_with(&format!("{COPY_OF}{},", old.name)) => {
-            // An earlier run that is still under way ends with this.
+            // Overwriting the run id fences off an earlier run that is still in progress.
             close()?;
             return Ok(true);
         }
@@ -132,7 +134,7 @@ fn take(
     let mut is_taken = has_items()?;
     if !is_taken {
         close()?;
-        // Somebody may have written meanwhile.
+        // A client may have written between the first check and closing the table.
         is_taken = has_items()?;
         if is_taken {
             source.change_table(name, &json!({"restoring": null}))?;
@@ -146,7 +148,7 @@ fn take(
     }
 }
 
-/// What becomes of items, by the tables' modules.
+/// Chooses how to convert items, based on the modules of the two tables.
 fn form(
     source: &Source,
     old: &Found,

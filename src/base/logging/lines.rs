@@ -1,12 +1,11 @@
-//! Writes log lines to their reader, on a thread of its own.
+//! A bounded log queue with a dedicated writer thread.
 //!
-//! A log often goes into a pipe, and the program at its other end can hang or go away. The threads
-//! that serve clients must not notice: they only put their lines into a queue.
+//! Logs often go to a pipe whose consumer can stall or exit. Request threads only enqueue lines, so
+//! they are unaffected.
 //!
-//! Promises: [`Lines::put`] never waits for the reader and never fails; lines are written in the
-//! order in which they were put; at most [`MAX_WAITING_BYTES`] wait; lines that do not fit, and
-//! lines that the reader's end refuses, are dropped and counted, and the log says how many lines
-//! are missing as soon as the reader takes lines again.
+//! Guarantees: [`LogQueue::push`] never waits for the consumer and never fails. Lines are written
+//! in order, and at most [`MAX_QUEUED_BYTES`] are queued. Lines that overflow the queue or fail to
+//! be written are dropped and counted, and the count is logged as soon as the consumer resumes.
 
 use std::io::Write;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -16,14 +15,13 @@ use std::time::Duration;
 
 use crate::clock::Stopwatch;
 
-/// How many bytes of lines wait for a slow reader: some thirty thousand lines, far more
-/// than a node writes in the moments that a log collector takes to start again.
+/// Queue capacity: about 30,000 lines, far more than a node logs while a log collector restarts.
 pub const MAX_WAITING_BYTES: usize = 4 << 20;
 
-/// Makes the line that says how many lines are missing.
+/// Formats the notice that reports the number of dropped log lines.
 pub type TellDropped = fn(u64) -> String;
 
-/// The queue, and the thread behind it. The thread lives as long as the process.
+/// A bounded queue of log lines, drained by a thread that runs until the process exits.
 pub struct Lines {
     waiting: Mutex<Waiting>,
     changed: Condvar,
@@ -33,11 +31,11 @@ pub struct Lines {
 #[derive(Default)]
 struct Waiting {
     bytes: Vec<u8>,
-    /// How many lines wait.
+    /// The number of queued lines.
     lines: u64,
-    /// How many lines came after them and found no room.
+    /// The number of later lines dropped because the queue was full.
     overflowed: u64,
-    /// Whether the thread is writing lines that it has taken from the queue.
+    /// Whether the writer thread is still writing a dequeued batch.
     is_writing: bool,
 }
 
@@ -63,7 +61,7 @@ impl Lines {
         self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Queues a line, which includes its line end. Drops it when the queue is full.
+    /// Enqueues a line, which must include its newline. Drops it if the queue is full.
     pub fn put(&self, line: &[u8]) {
         let mut waiting = self.waiting();
         if waiting.bytes.len() + line.len() > MAX_WAITING_BYTES {
@@ -81,12 +79,12 @@ impl Lines {
         }
     }
 
-    /// How many lines were dropped.
+    /// Returns the total number of dropped lines.
     pub fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
 
-    /// Waits until all lines are written, but no longer than this.
+    /// Waits until all queued lines are written or `timeout` elapses.
     pub fn flush(&self, patience: Duration) {
         let begun = Stopwatch::start();
         let mut waiting = self.waiting();
@@ -101,10 +99,10 @@ impl Lines {
         }
     }
 
-    /// The loop of the writing thread.
+    /// Runs the writer thread's loop, which drains the queue into `sink`.
     fn write_all(&self, mut sink: impl Write, tell_dropped: TellDropped) {
-        // `unwritten` counts lines that were taken and could not be written: they are missing
-        // before the next line. Lines that found no room are missing after those that had waited.
+        // Report each gap where it occurred: lines whose write failed (`unwritten`) before the next
+        // batch, and lines lost to overflow after the current batch.
         let (mut unwritten, mut told) = (0, 0);
         let tell = |sink: &mut dyn Write, missing: u64| {
             missing > 0 && sink.write_all(tell_dropped(missing).as_bytes()).is_ok()
@@ -151,7 +149,7 @@ mod tests {
         format!("{lines} missing\n")
     }
 
-    /// A reader that takes one piece each time the test lets it.
+    /// A sink that blocks each write until the test supplies its result.
     struct Reader {
         taken: Sender<Vec<u8>>,
         may_take: Receiver<io::Result<()>>,
@@ -187,7 +185,7 @@ mod tests {
         let (lines, lets, takes) = reader();
         lines.put(b"first\n");
         let line = [b'x'; 1 << 10];
-        // The reader takes nothing, and `put` returns all the same.
+        // `push` returns even though the sink is blocked.
         let count = 2 * MAX_WAITING_BYTES / line.len();
         for _ in 0..count {
             lines.put(&line);
@@ -195,7 +193,7 @@ mod tests {
         let dropped = lines.dropped();
         assert!(dropped > 0 && (dropped as usize) < count, "{dropped}");
         lines.flush(Duration::from_millis(1));
-        // What waited comes in one or two pieces.
+        // The queued lines arrive in one or two writes.
         for _ in 0..4 {
             lets.send(Ok(())).expect("it listens");
         }
@@ -217,7 +215,7 @@ mod tests {
         lines.put(b"nobody reads this\n");
         lines.flush(LONG);
         assert_eq!(lines.dropped(), 1);
-        // The reader takes lines again.
+        // The sink accepts writes again.
         for _ in 0..2 {
             lets.send(Ok(())).expect("it listens");
         }

@@ -1,32 +1,32 @@
-//! Scales and their ticks.
+//! Chart axes and their ticks.
 //!
-//! These are pure functions. Promises: every value in an axis' range lies in the panel; ticks are
-//! round numbers, few enough to be read, and there are at least two.
+//! Guarantees: every value maps to a position inside the panel. An axis has at least two ticks, all
+//! at round numbers, and few enough to be legible.
 
-/// Maps values to positions on the page.
+/// Maps data values to pixel coordinates.
 #[derive(Clone, Copy, Debug)]
 pub struct Axis {
     low: f64,
     high: f64,
     is_log: bool,
-    /// The positions of `low` and `high`.
+    /// Pixel coordinate of `low`.
     from: f64,
     to: f64,
 }
 
 impl Axis {
-    /// A linear scale from zero to a round number that is not below `high`.
+    /// Creates a linear axis from zero to `high`, rounded up to a tick.
     pub fn linear(high: f64, from: f64, to: f64) -> Self {
         let step = round_step(high.max(1e-9), 4.0);
         Axis { low: 0.0, high: (high.max(1e-9) / step).ceil() * step, is_log: false, from, to }
     }
 
-    /// A linear scale from zero to exactly `high`.
+    /// Creates a linear axis from zero to exactly `high`.
     pub fn exact(high: f64, from: f64, to: f64) -> Self {
         Axis { low: 0.0, high: high.max(1e-9), is_log: false, from, to }
     }
 
-    /// A logarithmic scale over `low` to `high` and a little more.
+    /// Creates a logarithmic axis from `low` to `high`, widened to round values.
     pub fn log(low: f64, high: f64, from: f64, to: f64) -> Self {
         let low = low.max(1e-9);
         let high = high.max(low * 1.01);
@@ -37,12 +37,12 @@ impl Axis {
         Axis { low: floor, high: ceiling.unwrap_or(high), is_log: true, from, to }
     }
 
-    /// A logarithmic scale over exactly `low` to `high`.
+    /// Creates a logarithmic axis from exactly `low` to `high`.
     pub fn exact_log(low: f64, high: f64, from: f64, to: f64) -> Self {
         Axis { low, high: high.max(low * 1.01), is_log: true, from, to }
     }
 
-    /// The position of a value; values beyond an end are drawn at that end.
+    /// Returns the pixel coordinate of a value, clamped to the axis.
     pub fn place(&self, value: f64) -> f64 {
         let share = if self.is_log {
             (value.max(self.low) / self.low).ln() / (self.high / self.low).ln()
@@ -52,7 +52,7 @@ impl Axis {
         self.from + share.clamp(0.0, 1.0) * (self.to - self.from)
     }
 
-    /// Round values for the lines of the grid.
+    /// Returns the values at which to draw grid lines.
     pub fn ticks(&self) -> Vec<f64> {
         if self.is_log {
             let all = marks(self.low, self.high);
@@ -65,8 +65,8 @@ impl Axis {
     }
 }
 
-/// The smallest step of the form 1, 2 or 5 with zeros with which `high` has at most this many
-/// steps.
+/// Returns the smallest step of 1, 2 or 5 times a power of ten that covers `high` in at most
+/// `steps` steps.
 fn round_step(high: f64, steps: f64) -> f64 {
     let rough = high / steps;
     let decade = 10_f64.powf(rough.log10().floor());
@@ -77,7 +77,7 @@ fn round_step(high: f64, steps: f64) -> f64 {
         .unwrap_or(decade * 10.0)
 }
 
-/// All numbers of the form 1, 2 or 5 with zeros in a range.
+/// Returns all values in `low..=high` that are 1, 2 or 5 times a power of ten.
 fn marks(low: f64, high: f64) -> Vec<f64> {
     let first = low.log10().floor() as i32;
     let last = high.log10().ceil() as i32;

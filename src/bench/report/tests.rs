@@ -1,4 +1,4 @@
-//! Reports of an invented run: each fact must appear, and only once.
+//! Tests the text and JSON reports with a synthetic run.
 
 use super::*;
 use crate::bench::keys::Distribution;
@@ -8,7 +8,7 @@ use crate::bench::workload::Workload;
 use crate::bench::{Due, Rate};
 use std::time::Duration;
 
-/// An open loop with an example of everything that a report can contain.
+/// Returns a synthetic open-loop run that exercises every part of a report.
 pub fn example() -> (LoadPlan, Measured) {
     let plan = LoadPlan {
         servers: vec![Target::plain("n:1"), Target::plain("n:2")],

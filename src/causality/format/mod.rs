@@ -1,27 +1,27 @@
-//! The stored and sent forms of all data, by version.
+//! Versioning of the storage and wire formats.
 //!
-//! One number counts for all of it, the *format version*: peers agree on one in their handshake
-//! (where it is called the wire version), and rows, records and tokens begin with the one in which
-//! they are written.
+//! A single *format version* covers both. Peers negotiate it in their handshake (as the wire
+//! version), and rows, records and tokens start with the version that they are encoded in.
 //!
-//! | version | release | what came with it |
+//! | version | release | changes |
 //! | --- | --- | --- |
-//! | 3 | 0.1 | everything; a row or token of it begins with 1, its membership record with 3 |
-//! | 4 | 0.2 | tables by the names of their settings, the catalog by entry, and an answer to messages that cannot be read |
-//! | 5 | 0.3 | reads that ask for the key of a write; a node that speaks it counts an operation once even if several nodes carried it out; one pair of messages for the questions of all features |
+//! | 3 | 0.1 | initial format; rows and tokens start with 1, the membership record with 3 |
+//! | 4 | 0.2 | table settings encoded by name, the catalog encoded per entry, a response to undecodable messages |
+//! | 5 | 0.3 | reads that look up an idempotency key; deduplication of operations applied on several nodes; one generic peer request/response pair |
 //!
-//! Promises: every release reads the bytes of all released versions (`src/protocol/format/pinned/`
-//! holds some of each); data that uses nothing new is written in the layout of the oldest version,
-//! so that the release before can open it again; a node sends a peer only what the peer's version
-//! can express.
+//! Guarantees:
 //!
-//! # How a type changes
+//! - Every release decodes all released versions. The protocol crate has golden samples of each in
+//!   `pinned/`.
+//! - Data is stored in the oldest version that can represent it, which allows a downgrade.
+//! - A node sends a peer only messages that the peer's version can represent.
 //!
-//! The types of the protocol are laid out by position, as postcard does it, and each field says
-//! since which version it travels:
+//! # Changing a type
+//!
+//! postcard encodes fields by position, so each new field declares the version that introduced it:
 //!
 //! ```ignore
-//! /// When the value ends.
+//! /// When the value expires.
 //! #[serde(
 //!     skip_serializing_if = "format::needs::<6, _>",
 //!     deserialize_with = "format::since::<6, _, _>"
@@ -29,15 +29,15 @@
 //! pub expires_us: Option<u64>,
 //! ```
 //!
-//! In an older version such a field is absent, and its default is read. `needs` is for fields that
-//! must not be lost on the way: a value that uses one cannot be expressed in an older version
-//! ([`TooNew`]). `before` is for fields that older releases can do without. A new variant stands at
-//! the end of its enum, begins with an id, and has `serialize_with = "format::only_since::<6, _,
-//! _>"` on that id. Where the forms in memory and in bytes differ, `src/cluster/format/` has a
-//! separate type for the bytes. Frames between nodes are in `src/protocol/format/`.
+//! Older versions omit the field and decode it as its default. Use `needs` for a field that must
+//! not be lost: encoding a non-default value in an older version fails with
+//! [`RequiresNewerFormat`]. Use `before` for a field that older releases can ignore. Add a new
+//! variant at the end of its enum, with an id as its first field and `serialize_with =
+//! "format::only_since::<6, _, _>"` on that id. The cluster crate has separate wire types where the
+//! encoding differs from the in-memory type. The protocol crate defines the frames.
 //!
-//! Raise [`NEWEST`] after any such change, once for each release. A test there compares every
-//! layout with `pinned/`, and fails with that advice.
+//! Increment [`NEWEST`] once per release that makes such a change. A test compares all encodings
+//! with the golden samples and fails with this advice.
 
 pub mod row;
 pub mod token;
@@ -48,11 +48,11 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// The format version of kinfold 0.1, the first release.
 pub const FIRST: u32 = 3;
-/// The format version of this release: the latest that it reads and writes. (A rehearsal of the
-/// next release has one more, see `Cargo.toml`.)
+/// The latest format version that this release supports. The `next-release` feature adds one for
+/// upgrade tests.
 pub const NEWEST: u32 = if cfg!(feature = "next-release") { 6 } else { 5 };
 
-/// The release that brought a format version, as operators know it.
+/// Returns the name of the release that introduced a format version.
 pub fn release(version: u32) -> &'static str {
     match version {
         0..=FIRST => "0.1",
@@ -62,22 +62,22 @@ pub fn release(version: u32) -> &'static str {
     }
 }
 
-/// A value uses something that an older release does not know.
+/// The error returned when the requested format version cannot represent a value.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("it uses what came with kinfold {} (format version {since})", release(*since))]
 pub struct TooNew {
-    /// The oldest format version that can express it.
+    /// The oldest format version that can represent the value.
     pub since: u32,
 }
 
 thread_local! {
-    /// The version in which this thread reads or writes at the moment.
+    /// The format version that this thread is currently encoding or decoding.
     static SPOKEN: Cell<u32> = const { Cell::new(NEWEST) };
-    /// The oldest version that can express what `needs` left out, 0 if it left out nothing.
+    /// The format version that the omitted fields require, or 0 if no required field was omitted.
     static LACKS: Cell<u32> = const { Cell::new(0) };
 }
 
-/// Restores the earlier version, even after a panic.
+/// Restores the previous thread-local format version when dropped, even after a panic.
 struct Before {
     spoken: u32,
     lacks: u32,
@@ -90,19 +90,18 @@ impl Drop for Before {
     }
 }
 
-/// The version in which this thread reads or writes: the latest, unless [`in_version`] sets another
-/// one.
+/// Returns this thread's active format version: the latest one, except inside [`with_version`].
 pub fn spoken() -> u32 {
     SPOKEN.get()
 }
 
-/// Has `work` read or write everything in this version.
+/// Runs `work` with `version` as the active format version.
 ///
-/// serde passes no context to the types that it goes through, so the version is kept in a variable
-/// of this thread for the time of this call.
+/// serde passes no context to nested types, so the version is kept in a thread-local during the
+/// call.
 ///
 /// # Errors
-/// When something was left out because this version cannot express it.
+/// If `version` cannot represent a value that `work` serialized.
 pub fn in_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, TooNew> {
     let _before = Before { spoken: SPOKEN.replace(version), lacks: LACKS.replace(0) };
     let done = work();
@@ -112,30 +111,30 @@ pub fn in_version<T>(version: u32, work: impl FnOnce() -> T) -> Result<T, TooNew
     }
 }
 
-/// Writes a value in the layout of this version.
+/// Serializes a value in the given format version.
 ///
 /// # Errors
-/// When this version cannot express the value.
+/// If that version cannot represent the value.
 pub fn encode<T: Serialize + ?Sized>(value: &T, version: u32) -> Result<Vec<u8>, TooNew> {
     in_version(version, || {
         postcard::to_stdvec(value).expect("what the protocol keeps encodes into memory")
     })
 }
 
-/// Writes a value in the layout of the oldest version that can express it, but of none older than
-/// `from`. Returns that version, too.
+/// Serializes a value in the oldest format version, at least `min_version`, that can represent it.
+/// Returns the version and the bytes.
 pub fn encode_oldest<T: Serialize + ?Sized>(value: &T, from: u32) -> (u32, Vec<u8>) {
     let mut version = from;
     loop {
         match encode(value, version) {
             Ok(bytes) => return (version, bytes),
-            // Each round uses a later version, and the latest can express everything.
+            // The loop terminates: the version increases, and the latest can represent every value.
             Err(TooNew { since }) => version = since.max(version + 1),
         }
     }
 }
 
-/// Reads a value in the layout of this version; nothing may follow it.
+/// Deserializes a value in the given format version. Rejects trailing bytes.
 pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> postcard::Result<T> {
     let read = in_version(version, || postcard::take_from_bytes(bytes));
     match read.unwrap_or(Err(postcard::Error::DeserializeBadEncoding))? {
@@ -144,13 +143,13 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> postcard
     }
 }
 
-/// For `skip_serializing_if`: leaves out a field that older releases can do without.
+/// For `skip_serializing_if`: omits an optional field in format versions before `SINCE`.
 pub fn before<const SINCE: u32, T>(_value: &T) -> bool {
     spoken() < SINCE
 }
 
-/// For `skip_serializing_if`: leaves out a field that older releases do not know, and notes it if
-/// the value needs the field.
+/// For `skip_serializing_if`: omits a field in format versions before `SINCE`, and fails the
+/// encoding if the omitted value is not the default.
 pub fn needs<const SINCE: u32, T: Default + PartialEq>(value: &T) -> bool {
     let is_older = spoken() < SINCE;
     if is_older && *value != T::default() {
@@ -159,13 +158,13 @@ pub fn needs<const SINCE: u32, T: Default + PartialEq>(value: &T) -> bool {
     is_older
 }
 
-/// Notes that the written value needs this version.
+/// Records that the value being serialized requires at least format version `since`.
 pub fn lacks(since: u32) {
     LACKS.set(LACKS.get().max(since));
 }
 
-/// For `deserialize_with`: reads a field that exists since this version, and takes its default in
-/// older ones.
+/// For `deserialize_with`: decodes a field added in format version `SINCE`. Returns the default in
+/// older versions.
 pub fn since<'de, const SINCE: u32, T, D>(deserializer: D) -> Result<T, D::Error>
 where
     T: Default + Deserialize<'de>,
@@ -177,7 +176,8 @@ where
     T::deserialize(deserializer)
 }
 
-/// For `serialize_with`: writes the id of a variant that exists since this version.
+/// For `serialize_with`: encodes the id field of a variant added in format version `SINCE`, and
+/// fails the encoding in older versions.
 pub fn only_since<const SINCE: u32, T, S>(value: &T, serializer: S) -> Result<S::Ok, S::Error>
 where
     T: Serialize,

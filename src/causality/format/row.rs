@@ -1,9 +1,9 @@
-//! The stored form of a row.
+//! The on-disk row format.
 //!
-//! Promises: bytes that [`encode`] wrote decode to the row that it got; any other bytes, and a row
-//! that is read under another item's key, are reported as damage and never cause a panic. Every
-//! version that was ever written stays readable. A row of a newer release is not damaged: the error
-//! says so, and the part before its body can be read, so that the Merkle trees can include it.
+//! Guarantees: the output of [`encode`] round-trips. Any other bytes, or a row read under the wrong
+//! key, are reported as corruption and never cause a panic. All released versions stay readable. A
+//! row from a newer release gives a distinct error, and its header stays readable so that Merkle
+//! trees can include it.
 //!
 //! Layout:
 //!
@@ -15,16 +15,15 @@
 //!        └──────────┴────────────┴──────────────────────┴───────────────┘
 //! ```
 //!
-//! The version is 1 for rows of 0.1, otherwise the [format version](super). A row is written in the
-//! oldest version that can express it.
+//! The version byte is 1 for release 0.1, and otherwise the [format version](super). A row is
+//! encoded in the oldest version that can represent it.
 //!
-//! The checksum covers the item's encoded key, the version byte, and everything that follows the
-//! checksum. The state hash is [`SiblingSet::hash`], so that a read that wants only the hash need
-//! not compute it. There is no length: the store knows it, and a row that was cut short fails its
-//! checksum.
+//! The checksum covers the encoded item key, the version byte and everything after the checksum.
+//! The header caches [`SiblingSet::hash`] for digest reads. There is no length field: the store
+//! knows the length, and a truncated row fails its checksum.
 //!
-//! Not promised: that damage is noticed if the CRC32C stays the same, which happens once in four
-//! thousand million cases. The checksum protects against decay, not against forgery.
+//! Limits: CRC32C misses about one in four billion corruptions, and does not protect against
+//! tampering.
 //!
 //! [`SiblingSet::hash`]: crate::siblings::SiblingSet::hash
 
@@ -40,51 +39,49 @@ use crate::replica::{Minted, Row};
 use crate::siblings::{SiblingSet, StateHash, Version, folds_as};
 use crate::sorted::SortedMap;
 
-/// The first byte of a row of 0.1.
+/// The version byte of rows in the format of release 0.1.
 const FIRST_BYTE: u8 = 1;
-/// Where the checksum begins.
 const CHECKSUM_AT: usize = 1;
-/// Where the state hash begins.
 const HASH_AT: usize = 5;
 
-/// What is wrong with the bytes of a row.
+/// The reason why a stored row cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Damage {
-    /// Fewer bytes than a header has.
+    /// The row is shorter than its header.
     #[error("{0} bytes are too few for a row")]
     Short(usize),
-    /// No damage: a later release wrote the row.
+    /// The row is intact, but was written by a newer release.
     #[error("a newer kinfold wrote it (format version {0}); start that release on this node")]
     Newer(u8),
-    /// No release ever wrote this first byte.
+    /// No release uses this version byte.
     #[error("there is no row format {0}")]
     Version(u8),
-    /// The bytes changed since they were written, or belong to another item.
+    /// The row is corrupt or belongs to another key.
     #[error("checksum {found:08x} should be {wanted:08x}")]
     Checksum { found: u32, wanted: u32 },
-    /// The checksum is right, but what it covers is no row.
+    /// The checksum matches, but the body does not deserialize.
     #[error("the bytes are no row: {0}")]
     Body(#[from] postcard::Error),
-    /// The checksum is right, but bytes follow the row.
+    /// The checksum matches, but extra bytes follow the body.
     #[error("{0} bytes follow the row")]
     Trailing(usize),
     /// The store's index has the row, but its table does not.
     #[error("its row is gone from the table")]
     Gone,
-    /// The checksum is right, but the protocol could not have made the sibling set.
+    /// The checksum matches, but the sibling set violates its invariants.
     #[error("the sibling set is not well formed")]
     Malformed,
 }
 
 impl Damage {
-    /// Whether the row is sound, and only this release is too old to read it. It must not be
-    /// replaced then.
+    /// Returns whether the row is intact but too new for this release. Repair must not overwrite
+    /// such a row.
     pub fn is_newer(&self) -> bool {
         matches!(self, Damage::Newer(_))
     }
 }
 
-/// The first byte of a row of this format version.
+/// Returns the header byte for a format version.
 fn first_byte(version: u32) -> u8 {
     match version {
         super::FIRST => FIRST_BYTE,
@@ -92,7 +89,7 @@ fn first_byte(version: u32) -> u8 {
     }
 }
 
-/// The format version of a row with this first byte.
+/// Returns the format version that a row's first byte denotes.
 fn version_of(first: u8) -> Result<u32, Damage> {
     match u32::from(first) {
         _ if first == FIRST_BYTE => Ok(super::FIRST),
@@ -107,9 +104,8 @@ fn checksum(key: &ItemKey, version: u8, rest: &[u8]) -> u32 {
     crc32c::crc32c_append(sum, rest)
 }
 
-/// Writes the row of the item `key` into `buffer`, and replaces the old content: a writer keeps one
-/// buffer for all its rows. `state` is the hash of the row's set, which the caller has computed for
-/// the Merkle trees already.
+/// Encodes the row of item `key`, overwriting `buffer` so that callers can reuse it. `state_hash`
+/// is the hash of the sibling set, which the caller has already computed for the Merkle trees.
 pub fn encode(key: &ItemKey, row: &Row, state: StateHash, buffer: &mut Vec<u8>) {
     debug_assert!(row.set.is_well_formed(), "a row is checked before it is kept");
     debug_assert_eq!(row.set.hash(), state, "the header is what trees go by");
@@ -121,7 +117,7 @@ pub fn encode(key: &ItemKey, row: &Row, state: StateHash, buffer: &mut Vec<u8>) 
     buffer[CHECKSUM_AT..HASH_AT].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Writes everything but the checksum, in this format version.
+/// Encodes the row in the given format version, leaving the checksum zero.
 fn encode_in(
     version: u32,
     row: &Row,
@@ -137,8 +133,8 @@ fn encode_in(
     })
 }
 
-/// Verifies the checksum; returns the state hash, the version of the body, and the body. This part
-/// is the same in every version.
+/// Verifies the checksum, and returns the state hash, format version and body. All versions share
+/// the header layout.
 fn open<'a>(key: &ItemKey, bytes: &'a [u8]) -> Result<(StateHash, u32, &'a [u8]), Damage> {
     let short = || Damage::Short(bytes.len());
     let (&first, rest) = bytes.split_first().ok_or_else(short)?;
@@ -153,7 +149,7 @@ fn open<'a>(key: &ItemKey, bytes: &'a [u8]) -> Result<(StateHash, u32, &'a [u8])
     Ok((StateHash(*hash), version, body))
 }
 
-/// Reads the body of a row in this format version; nothing may follow it.
+/// Deserializes a row body in the given format version. Rejects trailing bytes.
 fn body<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> Result<T, Damage> {
     if version > super::NEWEST {
         return Err(Damage::Newer(first_byte(version)));
@@ -165,25 +161,25 @@ fn body<'a, T: Deserialize<'a>>(bytes: &'a [u8], version: u32) -> Result<T, Dama
     }
 }
 
-/// Reads the row of the item `key`.
+/// Decodes the row of item `key`.
 ///
-/// Allocates no more than a small multiple of the length of `bytes`, whatever they claim.
+/// Allocates at most a small multiple of `bytes.len()`, regardless of the length prefixes in the
+/// input.
 pub fn decode(key: &ItemKey, bytes: &[u8]) -> Result<Row, Damage> {
     decode_with_state(key, bytes).map(|(row, _)| row)
 }
 
-/// Reads only the state hash of the row of the item `key`. The checksum covers the whole row all
-/// the same.
+/// Decodes only the state hash of a row. Still verifies the checksum of the entire row.
 pub fn state(key: &ItemKey, bytes: &[u8]) -> Result<StateHash, Damage> {
     open(key, bytes).map(|(state, ..)| state)
 }
 
-/// Whether 0.1 can read a row that [`encode`] wrote.
+/// Returns whether release 0.1 can decode this encoded row.
 pub fn is_of_first(bytes: &[u8]) -> bool {
     bytes.first() == Some(&FIRST_BYTE)
 }
 
-/// Reads the row of the item `key`, and the hash of its state from its header.
+/// Decodes the row of item `key`, together with the state hash in its header.
 pub fn decode_with_state(key: &ItemKey, bytes: &[u8]) -> Result<(Row, StateHash), Damage> {
     let (state, version, rest) = open(key, bytes)?;
     let row: Row = body(rest, version)?;
@@ -193,21 +189,23 @@ pub fn decode_with_state(key: &ItemKey, bytes: &[u8]) -> Result<(Row, StateHash)
     Ok((row, state))
 }
 
-/// What the Merkle trees need to know of a row.
+/// The row metadata that is needed to build Merkle trees.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Skimmed {
     pub state: StateHash,
-    /// See [`deleted_us`].
+    /// The item's deletion time; see [`deleted_at_us`].
     pub deleted_us: Option<u64>,
-    /// When the item ends by itself, see [`SiblingSet::ends`].
+    /// The item's expiry times; see [`SiblingSet::expiry`].
     pub ends: Ends,
-    /// How many bytes its values have.
+    /// Total size of the row's values.
     pub value_bytes: usize,
 }
 
-/// From when on an item counts as deleted if only tombstones are left of it: since the latest of
-/// them was written, in microseconds since the Unix epoch. An item that remembers keys of writes
-/// counts as deleted a day later: a write that a client repeats until then must not bring it back.
+/// Returns the deletion time that tombstone GC uses, in microseconds since the Unix epoch, or
+/// `None` if the item has a value or was never written.
+///
+/// This is the timestamp of the newest tombstone. A day is added if the item has idempotency keys,
+/// so that a retry in that period cannot resurrect it.
 pub fn deleted_us(set: &SiblingSet) -> Option<u64> {
     let versions = set.siblings();
     newest_tombstone(
@@ -233,7 +231,7 @@ fn newest_tombstone(context: &Context, versions: impl Iterator<Item = (bool, u64
     newest_us.map(|newest_us| newest_us.saturating_add(kept_us))
 }
 
-/// A [`Row`] as it is encoded, whose values are not copied.
+/// A [`Row`] that borrows its values from the encoded bytes.
 #[derive(Deserialize)]
 struct RowInPlace<'a> {
     _minted: Option<Minted>,
@@ -248,12 +246,11 @@ struct SetInPlace<'a> {
     siblings: SortedMap<Dot, Version<&'a [u8], &'a str>>,
 }
 
-/// Reads from the row of the item `key` what the Merkle trees need to know, and refuses what
-/// [`decode`] refuses, without copying a value.
+/// Decodes a row's metadata without copying its values. Detects the same corruption as [`decode`].
 pub fn skim(key: &ItemKey, bytes: &[u8]) -> Result<Skimmed, Damage> {
     let (state, version, rest) = open(key, bytes)?;
     if version > super::NEWEST {
-        // A node of the release that can read the row handles its expiry.
+        // Leave the row's expiry to nodes whose release can decode it.
         return Ok(Skimmed {
             state,
             deleted_us: None,
@@ -313,7 +310,7 @@ mod tests {
         buffer
     }
 
-    /// Puts a right checksum before any bytes, so that tests reach the code behind it.
+    /// Prepends a valid version byte and checksum, so that arbitrary bytes reach the body decoder.
     fn sealed(key: &ItemKey, rest: &[u8]) -> Vec<u8> {
         let mut bytes = vec![FIRST_BYTE];
         bytes.extend_from_slice(&checksum(key, FIRST_BYTE, rest).to_le_bytes());
@@ -401,7 +398,7 @@ mod tests {
         assert_eq!(state(&key, &bytes), Ok(StateHash([7; 16])));
         let skimmed = skim(&key, &bytes).expect("the header is enough");
         assert_eq!(skimmed.state, StateHash([7; 16]));
-        // A damaged row counts as damaged, whatever release wrote it.
+        // Corruption is also detected in rows from a newer release.
         bytes[HASH_AT] ^= 1;
         assert!(matches!(skim(&key, &bytes), Err(Damage::Checksum { .. })));
     }
@@ -423,11 +420,11 @@ mod tests {
         assert!(decode(&key, &sealed(&key, &rest)).is_ok());
         rest.push(0);
         assert_eq!(decode(&key, &sealed(&key, &rest)), Err(Damage::Trailing(1)));
-        // No memory of minting, then a context that claims four thousand million actors.
+        // A row whose context has a length prefix of four billion actors.
         let mut huge = vec![0; 17];
         huge.extend_from_slice(&[0xff, 0xff, 0xff, 0xff, 0x0f]);
         assert!(matches!(decode(&key, &sealed(&key, &huge)), Err(Damage::Body(_))));
-        // One actor of which nothing was seen, and no siblings.
+        // A context with one actor that has no counters, and no siblings.
         let mut empty_actor = vec![0; 17];
         empty_actor.push(1);
         empty_actor.extend_from_slice(&[0; 16]);

@@ -1,20 +1,21 @@
-//! Context tokens: the content of the header `Kinfold-Context`.
+//! Context tokens: the encoding of a causal context in the `Kinfold-Context` header.
 //!
 //! ```text
 //! ┌─────────┬──────────┬──────────┬─────────────────────────┐
-//! │ version │ crc32c   │ item     │ context                 │
+//! │ version │ crc32c   │ key hash │ context                 │
 //! │ 1 byte  │ 4, BE    │ 8 bytes  │ postcard                │   base64url, no padding
 //! └─────────┴──────────┴──────────┴─────────────────────────┘
 //! ```
 //!
-//! The checksum covers the version, the item and the context. The item is the beginning of the
-//! SHA-256 of its [`ItemKey`], which includes the table id, so a token from a deleted table is not
-//! valid for a new table of the same name. Promises: a token that was cut, changed or taken from
-//! another item is refused; each context has one token per item; decoding arbitrary bytes neither
-//! panics nor allocates beyond a small multiple of their length.
+//! The checksum covers all other fields. The key hash is a truncated SHA-256 of the [`ItemKey`].
+//! That includes the table id, so a token from a dropped table is invalid in a new table of the
+//! same name.
 //!
-//! Not promised: secrecy, or protection from a client that forges a checksum. A forged context
-//! allows no more than what a client with write access may do anyway.
+//! Guarantees: a token that is truncated, modified or from another item is rejected. The encoding
+//! is canonical. Decoding never panics, and allocates at most a small multiple of the input size.
+//!
+//! Tokens are neither encrypted nor authenticated. Forging one allows nothing beyond normal write
+//! access.
 
 use std::borrow::Cow;
 
@@ -25,31 +26,30 @@ use sha2::{Digest, Sha256};
 use crate::context::Context;
 use crate::id::ItemKey;
 
-/// The version of the layout above.
+/// Version of the token format.
 const VERSION: u8 = 1;
-/// The length of version and checksum.
+/// Offset of the first byte after the checksum.
 const SUM_END: usize = 1 + 4;
-/// The length of version, checksum and item.
+/// Size of the header: version, checksum and key hash.
 const PREFIX_BYTES: usize = SUM_END + ITEM_BYTES;
-/// How many bytes of the item's hash a token has: enough that no mistake passes.
+/// Size of the truncated key hash; large enough to catch accidental use on another item.
 const ITEM_BYTES: usize = 8;
 
-/// More bytes than most tokens have: a context of three actors has about a hundred. Longer tokens
-/// are made in allocated memory.
+/// Tokens up to this size are built on the stack. A context with three actors takes about 100
+/// bytes.
 const USUAL_BYTES: usize = 255;
-/// The number of characters for these bytes.
+/// Length of a full stack buffer in base64.
 const USUAL_CHARS: usize = USUAL_BYTES.div_ceil(3) * 4;
 
-/// How many dots beyond the vector a write's token keeps per actor.
+/// Maximum size of each actor's dot cloud in the token that a write returns.
 ///
-/// A client that writes again and again with the token of its last write, while others write in
-/// between, collects a dot per write; all but the last few were superseded long ago. Forgetting one
-/// may leave a sibling, and never loses a write.
+/// A client that reuses the token of its last write, interleaved with other writers, accumulates
+/// one dot per write. All but the last few are long superseded. Dropping one can leave an extra
+/// sibling, but never loses a write.
 pub const MAX_TOKEN_CLOUD: usize = 64;
 
-/// The longest token, in characters. Twenty actors with short clouds make about
-/// 1 KiB, a hundred siblings of different actors 4 KiB; a token that a request's
-/// headers could not hold would be of no use.
+/// Maximum token length, so that a token fits in a request header. 20 actors with small dot clouds
+/// take about 1 KiB, and 100 siblings from different actors about 4 KiB.
 pub const MAX_TOKEN_CHARS: usize = 64 << 10;
 
 fn item_of(key: &ItemKey) -> [u8; ITEM_BYTES] {
@@ -58,15 +58,15 @@ fn item_of(key: &ItemKey) -> [u8; ITEM_BYTES] {
     item
 }
 
-/// The checksum of a token, given the part after the checksum.
+/// Computes the checksum over the version byte and `payload` (key hash and context).
 fn checksum(item_and_context: &[u8]) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&[VERSION]), item_and_context)
 }
 
-/// Calls `make` with the characters of a token. Usual tokens are made without allocating memory.
+/// Encodes a token and passes its base64 text to `consume`. Does not allocate for typical sizes.
 fn pack<T>(key: &ItemKey, context: &Context, make: impl FnOnce(&[u8]) -> T) -> T {
     let mut usual = [0; USUAL_BYTES];
-    // The prefix follows when the rest is complete.
+    // Write the header last, since its checksum covers the context.
     if let Ok(encoded) = postcard::to_slice(context, &mut usual[PREFIX_BYTES..]) {
         let length = PREFIX_BYTES + encoded.len();
         seal(key, &mut usual[..length]);
@@ -80,7 +80,7 @@ fn pack<T>(key: &ItemKey, context: &Context, make: impl FnOnce(&[u8]) -> T) -> T
     make(URL_SAFE_NO_PAD.encode(long).as_bytes())
 }
 
-/// Writes the prefix of a token whose remaining bytes are complete.
+/// Fills in the header of a token whose context is already encoded.
 fn seal(key: &ItemKey, token: &mut [u8]) {
     token[0] = VERSION;
     token[SUM_END..PREFIX_BYTES].copy_from_slice(&item_of(key));
@@ -88,15 +88,15 @@ fn seal(key: &ItemKey, token: &mut [u8]) {
     token[1..SUM_END].copy_from_slice(&sum.to_be_bytes());
 }
 
-/// Calls `make` with the characters of a read's token. The token covers the whole context, unless
-/// that would be longer than any header.
+/// Passes the token for a read response to `consume`. Truncates the dot clouds only if the token
+/// would exceed [`MAX_TOKEN_CHARS`].
 pub fn with_read<T>(key: &ItemKey, context: &Context, make: impl Fn(&[u8]) -> T) -> T {
     let fit = |token: &[u8]| (token.len() <= MAX_TOKEN_CHARS).then(|| make(token));
     pack(key, context, fit).unwrap_or_else(|| with_write(key, context, make))
 }
 
-/// Calls `make` with the characters of a write's token, whose clouds are cut to
-/// [`MAX_TOKEN_CLOUD`].
+/// Passes the token for a write response to `consume`. Truncates the dot clouds to
+/// [`MAX_TOKEN_CLOUD_DOTS`].
 pub fn with_write<T>(key: &ItemKey, context: &Context, make: impl FnOnce(&[u8]) -> T) -> T {
     if context.iter().all(|(_, seen)| seen.beyond.len() <= MAX_TOKEN_CLOUD) {
         return pack(key, context, make);
@@ -110,17 +110,17 @@ fn text(token: &[u8]) -> String {
     String::from_utf8(token.to_vec()).expect("base64url is ASCII")
 }
 
-/// The token of a read, as text.
+/// Returns the context token for a read response.
 pub fn of_read(key: &ItemKey, context: &Context) -> String {
     with_read(key, context, text)
 }
 
-/// The token of a write, as text.
+/// Returns the context token for a write response.
 pub fn of_write(key: &ItemKey, context: &Context) -> String {
     with_write(key, context, text)
 }
 
-/// The context in a token for this item, or what is wrong with the token.
+/// Decodes a context token for item `key`, or returns the reason why it is invalid.
 pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     if token.len() > MAX_TOKEN_CHARS {
         return Err("it is longer than any token");
@@ -128,7 +128,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     let mut usual = [0; USUAL_BYTES];
     let bytes = match URL_SAFE_NO_PAD.decode_slice(token, &mut usual) {
         Ok(length) => Cow::Borrowed(&usual[..length]),
-        // The token is longer than most, or wrong.
+        // The token is invalid or too long for the stack buffer.
         Err(_) => URL_SAFE_NO_PAD
             .decode(token)
             .map(Cow::Owned)
@@ -150,7 +150,7 @@ pub fn decode(key: &ItemKey, token: &str) -> Result<Context, &'static str> {
     }
     let (context, rest) =
         postcard::take_from_bytes::<Context>(encoded).map_err(|_| "it does not hold a context")?;
-    // Varints have longer spellings, too; only the one that this module writes is a token.
+    // Varints have overlong encodings. Re-encode the context to accept only the canonical one.
     let mut again = [0; USUAL_BYTES];
     let canonical = match again.get_mut(..encoded.len()) {
         Some(again) => postcard::to_slice(&context, again).is_ok_and(|again| again == encoded),
@@ -205,8 +205,6 @@ mod tests {
             prop_assert!(decode(&key(1, b"a"), &text).is_err());
         }
 
-        /// Bytes after a right checksum reach the decoder, which must accept or refuse them without
-        /// a panic.
         #[test]
         fn any_bytes_behind_a_checksum_are_borne(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let item = item_of(&key(1, b"a"));
@@ -259,14 +257,14 @@ mod tests {
             URL_SAFE_NO_PAD.encode(&token)
         };
         assert_eq!(decode(&key, &packed(&[0])), Ok(Context::new()));
-        // The same zero in two bytes, and a zero with another byte after it.
+        // An overlong varint for zero, then a zero with a trailing byte.
         assert!(decode(&key, &packed(&[0x80, 0])).is_err());
         assert!(decode(&key, &packed(&[0, 0])).is_err());
     }
 
     #[test]
     fn a_length_from_outside_allocates_nothing_much() {
-        // A context that claims 2^63 actors.
+        // A context with a length prefix of 2^63 actors.
         let bytes = [0xff; 9];
         let item = item_of(&key(1, b"a"));
         let mut token = vec![VERSION];

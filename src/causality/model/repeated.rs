@@ -1,29 +1,28 @@
-//! Tests writes that clients repeat after any number of others, against a model that knows each
-//! write by its number.
+//! Property tests for writes that are retried after any number of other writes.
 //!
-//! In the model, all attempts of a write are one write, whichever replica took them. Contexts have
-//! room for few keys; the model has room for all.
+//! The reference model numbers the writes and treats all attempts as one write, whichever replica
+//! received them. Real contexts hold only a few idempotency keys, while the model keeps them all.
 
 use super::*;
 use crate::older::{OlderKey, apply_knowing, wanted};
 use crate::once::{MAX_KEYS, Once, Recall};
 use crate::sabotage::{self, Variant};
 
-/// Replicas whose contexts have room for all nodes and for the latest keys.
+/// Limits under which contexts keep all nodes, but only the latest idempotency keys.
 const LIMITS: SiblingLimits = SiblingLimits { max_actors: NODES, ..NO_LIMITS };
 
-/// The writes by number, each with what its client had seen.
+/// Maps each write's number to the writes that its client had seen.
 type Known = BTreeMap<usize, BTreeSet<usize>>;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A client writes at a node, and has read there before unless `blind`.
+    /// A client writes at a node, after reading there unless `blind` is set.
     Write { node: usize, blind: bool },
-    /// A client repeats an earlier write: the nth from the first.
+    /// A client retries the write with this number.
     Again { write: usize, node: usize },
-    /// The nth delta made so far arrives at a node.
+    /// An earlier delta is delivered to a node.
     Deliver { delta: usize, node: usize },
-    /// One node's whole state arrives at another.
+    /// One node merges the full state of another.
     Sync { from: usize, to: usize },
 }
 
@@ -42,7 +41,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 struct Replica {
     row: Row,
     older: Vec<OlderKey>,
-    /// The writes that the replica took from clients or got from others.
+    /// The writes that the replica received from clients or peers.
     heard: BTreeSet<usize>,
 }
 
@@ -51,7 +50,7 @@ struct World {
     replicas: [Replica; NODES],
     /// The contexts that clients sent with their requests.
     requests: Vec<Context>,
-    /// The writes that these contexts had seen.
+    /// The causal predecessors of each write.
     seen: Known,
     deltas: Vec<(SiblingSet, usize)>,
 }
@@ -77,7 +76,7 @@ impl World {
         outcome
     }
 
-    /// The writes whose versions live at a node.
+    /// Returns the writes that are live siblings at a node.
     fn living(&self, node: usize) -> BTreeSet<usize> {
         let versions = self.replicas[node].row.set.siblings();
         let writes = versions.map(|(_, version)| {
@@ -90,7 +89,7 @@ impl World {
         writes.collect()
     }
 
-    /// A write arrives at a node, perhaps once more.
+    /// Sends one attempt of a write to a node, and checks that a duplicate changes nothing.
     fn send(&mut self, write: usize, node: usize) {
         let was_heard = self.replicas[node].heard.contains(&write);
         let before = self.replicas[node].row.clone();
@@ -129,7 +128,7 @@ impl World {
                     true => Default::default(),
                     false => (
                         self.replicas[node].row.set.context().clone(),
-                        // Everything that the live versions replaced counts as seen.
+                        // The client has also seen every write that the live versions superseded.
                         self.covered(self.living(node)),
                     ),
                 };
@@ -156,7 +155,7 @@ impl World {
         }
     }
 
-    /// These writes, and all that their clients had seen.
+    /// Returns `writes` together with their causal predecessors.
     fn covered(&self, writes: BTreeSet<usize>) -> BTreeSet<usize> {
         let seen = writes.iter().flat_map(|write| &self.seen[write]);
         seen.copied().chain(writes.iter().copied()).collect()
@@ -169,7 +168,7 @@ impl World {
         self.replicas[node].heard.insert(write);
     }
 
-    /// Every replica knows each write that it has heard of.
+    /// Checks that each replica still has the idempotency key of every write that it received.
     fn check(&self) {
         for node in 0..NODES {
             for write in self.replicas[node].heard.iter().copied() {
@@ -182,8 +181,8 @@ impl World {
         }
     }
 
-    /// When all replicas have heard of all writes, the live versions are those that no write
-    /// replaced.
+    /// Delivers all writes everywhere, then checks that replicas are equal and hold exactly the
+    /// unsuperseded writes.
     fn end(&mut self) {
         for _ in 0..2 {
             for node in 0..NODES {
@@ -217,7 +216,7 @@ proptest! {
     }
 }
 
-/// Many writes, each of which replaces the one before; then a client repeats the first one.
+/// Overwrites an item many times, retries the first write, and returns the number of siblings.
 fn sent_again_late() -> usize {
     let mut world = World::default();
     for _ in 0..3 * MAX_KEYS {

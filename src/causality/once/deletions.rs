@@ -1,5 +1,5 @@
-//! Deletions of items whose module knows operations by name: what a client ordered does not come
-//! back into its cart, and what no deletion saw stays.
+//! Tests deletes of items whose module deduplicates operations. A duplicate attempt must not
+//! resurrect deleted data, and additions concurrent with the delete must survive.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +11,7 @@ use crate::id::TableId;
 use crate::replica::{Draft, Minting, Row, plan_event, plan_named_operation, plan_write};
 use crate::siblings::SiblingSet;
 
-/// One node's copy of a set of numbers.
+/// One node's replica of a set of numbers.
 #[derive(Clone, Debug)]
 struct Replica {
     name: &'static str,
@@ -33,7 +33,7 @@ impl Replica {
         states.flatten().collect()
     }
 
-    /// Adds a number, under a key of its own.
+    /// Adds an element, using the element as the idempotency key.
     fn add(&mut self, number: u8) {
         let item = ItemKey::new(TableId(1), b"cart", None);
         let once = Once::new(&item, &[number], &[b"add"]);
@@ -46,7 +46,7 @@ impl Replica {
         self.row = plan_named_operation(planned, (dot, at_us), state, None, once, 10);
     }
 
-    /// Deletes what this copy has. Returns what the other replicas are sent.
+    /// Deletes the item with this replica's context. Returns the delta to replicate.
     fn delete(&mut self) -> SiblingSet {
         let draft = Draft {
             client: self.row.set.context().clone(),
@@ -68,7 +68,8 @@ impl Replica {
     }
 }
 
-/// A cart with so many things, and one more that a node stored as it died and the next one again.
+/// Returns two replicas that share `element_count` elements and then each applied the same
+/// addition: one just before crashing, the other on the retry.
 fn cart_with_a_lost_attempt(things: u8) -> (Replica, Replica) {
     let [mut dies, mut lives, _] = replicas();
     (0..things).for_each(|number| dies.add(number));
@@ -104,7 +105,7 @@ fn both_attempts_stay_while_the_item_lives() {
 #[derive(Clone, Debug)]
 enum Step {
     Add(usize),
-    /// A client sends one of its last additions again.
+    /// A client retries one of its recent additions.
     Again(usize, u8),
     Delete(usize),
     Hear(usize, usize),

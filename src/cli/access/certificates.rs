@@ -1,5 +1,5 @@
-//! `kinfold access certificates`: makes an authority and certificates, for clusters whose operators
-//! have none.
+//! `kinfold access certificates`: creates a private CA and node certificates, for operators without
+//! their own PKI.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -17,31 +17,32 @@ use super::super::output::Output;
 use super::files;
 use crate::clock::{Clock, SystemClock};
 
-/// How long an authority is good for, in days: ten years.
+/// Validity period of the CA certificate, in days.
 const AUTHORITY_DAYS: i64 = 3650;
-/// How long a node's certificate is good for, in days. Some clients refuse more than 398.
+/// Validity period of a node certificate, in days. Some clients reject more than 398.
 const NODE_DAYS: i64 = 397;
-/// How far other clocks may be behind the one of the machine that makes certificates.
+/// Certificates are backdated by this much, to tolerate clocks that are behind the issuing
+/// machine's.
 const EARLIER: Duration = Duration::days(1);
 
-/// The name of an authority's files.
+/// File name of the CA certificate and key, without the extension.
 const AUTHORITY: &str = "authority";
 
 #[derive(Args, Debug)]
 pub struct CertificatesArgs {
-    /// The hosts by which nodes are reached: one certificate for each, names and addresses of
-    /// one node joined by commas
+    /// Hosts to issue certificates for, one argument per node; separate a node's names and
+    /// addresses with commas
     #[arg(required = true, value_name = "HOST[,HOST]")]
     hosts: Vec<String>,
-    /// Where to put them. An authority that is there makes the new ones
+    /// Output directory. If it already contains a CA, that CA signs the new certificates
     #[arg(long, value_name = "DIR", default_value = "certificates")]
     dir: PathBuf,
-    /// Replace certificates that are there already
+    /// Overwrite existing certificates
     #[arg(long)]
     renew: bool,
 }
 
-/// An authority, which makes certificates.
+/// A certificate authority whose certificate and key are stored in a directory.
 pub struct Authority {
     dir: PathBuf,
     issuer: Issuer<'static, KeyPair>,
@@ -65,7 +66,7 @@ fn params(hosts: &[String], name: &str, days: i64) -> Result<CertificateParams, 
 }
 
 impl Authority {
-    /// The authority in this folder, made if there is none.
+    /// Loads the CA from `dir`, creating it if it does not exist.
     pub fn open(dir: &Path) -> Result<Self, CliError> {
         let file = |source| CliError::File { path: dir.to_owned(), source };
         std::fs::create_dir_all(dir).map_err(file)?;
@@ -86,13 +87,13 @@ impl Authority {
         Ok(Authority { dir: dir.to_owned(), issuer })
     }
 
-    /// The file with the authority's certificate.
+    /// Returns the path of the CA certificate.
     pub fn certificate(&self) -> PathBuf {
         self.dir.join(format!("{AUTHORITY}.pem"))
     }
 
-    /// Makes a certificate for these hosts, and returns its file and that of its key. `renews` says
-    /// whether the files may exist already.
+    /// Issues a certificate for `hosts` and returns the paths of the certificate and its private
+    /// key. Existing files are an error unless `overwrite` is set.
     pub fn issue(
         &self,
         name: &str,
@@ -113,8 +114,8 @@ impl Authority {
     }
 }
 
-/// Refuses hosts that a certificate cannot name: clients would not trust it, and the reason would
-/// be hard to find.
+/// Rejects hosts that are not valid in a certificate, which would otherwise cause obscure TLS
+/// failures.
 fn check_host(host: &str) -> Result<(), CliError> {
     let is_address = host.parse::<IpAddr>().is_ok();
     if host.contains(':') && !is_address {
@@ -152,7 +153,7 @@ pub fn run(output: &Output, args: &CertificatesArgs) -> Result<(), CliError> {
             return Err(CliError::Usage("a node has a host".to_owned()));
         };
         hosts.iter().try_for_each(|host| check_host(host))?;
-        // The name must be usable as a file's name.
+        // Replace characters that are unsafe in file names.
         let name = first.replace([':', '*'], "_");
         if !args.renew && args.dir.join(format!("{name}.pem")).exists() {
             return Err(CliError::Usage(format!(

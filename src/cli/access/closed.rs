@@ -1,7 +1,7 @@
-//! `kinfold dev --secure`: a cluster for trying things out that needs keys and speaks TLS.
+//! Sets up authentication and TLS for `kinfold dev --secure`.
 //!
-//! Promises: all its files are made in one folder, which only its owner may read; a folder that has
-//! them already is used again.
+//! Guarantees: all files are created in one directory that only its owner can read. Existing files
+//! are reused.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,29 +16,29 @@ use crate::config::Config;
 use crate::protocol::access::{Grant, Mode};
 use crate::secret::Secrets;
 
-/// How often to ask whether the nodes can make a key yet.
+/// Interval between attempts to create the access key while the nodes are starting.
 const POLL: Duration = Duration::from_millis(100);
 
-/// The files of such a cluster.
+/// Paths of the secret and TLS files of a secure development cluster.
 pub struct Closed {
     dir: PathBuf,
     secret: PathBuf,
-    /// The nodes share one certificate, for this machine.
+    /// Paths of the localhost certificate and private key that all nodes share.
     certificate: [PathBuf; 2],
     authorities: PathBuf,
 }
 
-/// What its clients need.
+/// The credentials that clients need for a secure development cluster.
 pub struct Secure {
     pub access: Access,
-    /// A config file for curl with all of this: `curl -K FILE`.
+    /// Path of a curl config file with the access key and CA, for `curl -K FILE`.
     pub curl: PathBuf,
-    /// The file with the key, and that with the authority.
+    /// Paths of the access key file and the CA certificate.
     pub files: [PathBuf; 2],
 }
 
 impl Closed {
-    /// Makes a secret, an authority and a certificate in this folder, unless they are there.
+    /// Creates a cluster secret, a CA and a certificate in `dir`, unless they already exist.
     pub fn make(dir: &Path) -> Result<Self, CliError> {
         let authority = Authority::open(dir)?;
         let secret = dir.join("secret");
@@ -61,7 +61,7 @@ impl Closed {
         })
     }
 
-    /// Makes a node use these files.
+    /// Configures a node to require authentication and TLS with these files.
     pub fn apply(&self, config: &mut Config) {
         config.access.secret_file = Some(self.secret.clone());
         config.access.mode = Some(Mode::Enforce);
@@ -72,7 +72,8 @@ impl Closed {
         config.tls.required = true;
     }
 
-    /// Makes a key that allows everything, once the nodes can, unless there is one.
+    /// Returns the client credentials. If there is no access key yet, waits for the cluster and
+    /// creates one with all permissions.
     pub async fn open(self, endpoints: &[String]) -> Result<Secure, CliError> {
         let known = Access::default().with_authorities(&self.authorities)?;
         let key_file = self.dir.join("key");
@@ -82,7 +83,7 @@ impl Closed {
                 secrets: Some(Secrets::read(&self.secret)?),
             };
             let everything = [Grant::everything().to_string()];
-            // A node that listens but does not serve yet is also waited for.
+            // A node may accept connections before it is ready, so poll `/readyz`.
             let is_ready = |reply: Result<Reply, ClientError>| {
                 reply.is_ok_and(|reply: Reply| reply.status == StatusCode::OK)
             };

@@ -1,5 +1,5 @@
-//! Writes files with secrets: only their owner may read them, and existing ones are only replaced
-//! when the caller asks for that.
+//! Writes files that contain secrets. They have mode 0600, and an existing file is only overwritten
+//! on request.
 
 use std::borrow::Cow;
 use std::fs::OpenOptions;
@@ -26,24 +26,24 @@ fn write(path: &Path, options: &OpenOptions, text: &str) -> Result<(), CliError>
     })
 }
 
-/// Makes a file that only its owner may read.
+/// Creates a file with mode 0600. Fails if it already exists.
 pub fn create(path: &Path, text: &str) -> Result<(), CliError> {
     let mut options = OpenOptions::new();
     write(path, options.write(true).create_new(true).mode(0o600), text)
 }
 
-/// Writes a file that may exist already. A reader finds either the old file or the new one.
+/// Atomically creates or replaces a file, by renaming a temporary file.
 pub fn replace(path: &Path, text: &str) -> Result<(), CliError> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".new");
     let beside = Path::new(&beside);
-    // An earlier write may have been interrupted and have left this file.
+    // Remove any temporary file left by an interrupted write.
     let _none = std::fs::remove_file(beside);
     create(beside, text)?;
     std::fs::rename(beside, path).map_err(|source| CliError::File { path: path.to_owned(), source })
 }
 
-/// Adds a line to an existing file, whose last line may lack its end.
+/// Appends a line to an existing file, first adding a newline if the file does not end with one.
 pub fn append(path: &Path, line: &str) -> Result<(), CliError> {
     let failed = |source| CliError::File { path: path.to_owned(), source };
     let bytes = std::fs::read(path).map_err(failed)?;

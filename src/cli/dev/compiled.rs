@@ -1,19 +1,20 @@
-//! Keeps compiled modules from one `kinfold dev` to the next: compiling them is most of the work
-//! when a node starts for the first time.
+//! Caches compiled modules across `kinfold dev` runs, because compilation dominates a node's first
+//! startup.
 //!
-//! Promises: the folder belongs to this user, and no other user may write there, since its code is
-//! run (see `reconcile/wasm/compiled.rs`); it does not grow beyond [`MAX_BYTES`]. If there can be
-//! no such folder, nodes compile for themselves.
+//! Guarantees: the cache directory is owned by the current user and not writable by others, because
+//! its contents are executed. It is trimmed to [`MAX_CACHE_BYTES`]. If it is unavailable, each node
+//! compiles its own modules.
 
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{env, fs, io};
 
-/// The built-in modules take some 3 MB for each release; the rest is for modules that people try.
+/// Size limit of the module cache. The built-in modules use about 3 MB per release; the rest is for
+/// user modules.
 const MAX_BYTES: u64 = 64 << 20;
 
-/// Lets the node with this new data directory use the code that earlier nodes compiled.
+/// Symlinks the shared module cache into a new node's data directory.
 pub fn share(data_dir: &Path) {
     let shared = folder().ok_or_else(|| io::Error::other("HOME names no folder"));
     let shared = shared.and_then(|folder| {
@@ -26,7 +27,8 @@ pub fn share(data_dir: &Path) {
     }
 }
 
-/// The user's folder for caches.
+/// Returns the cache path under `XDG_CACHE_HOME` or `~/.cache`, or `None` if neither is an absolute
+/// path.
 fn folder() -> Option<PathBuf> {
     let absolute = |name| {
         let path = env::var_os(name).map(PathBuf::from);
@@ -36,10 +38,11 @@ fn folder() -> Option<PathBuf> {
     Some(caches?.join("kinfold/compiled"))
 }
 
-/// Makes the folder, or checks an existing one, and deletes old files if it is too large.
+/// Creates the cache directory, checks its ownership, and evicts the oldest files above the size
+/// limit.
 fn make(folder: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    // This fails if the folder belongs to another user or cannot be written.
+    // Setting permissions fails if the directory belongs to another user or is read-only.
     fs::set_permissions(folder, fs::Permissions::from_mode(0o700))?;
     if fs::metadata(folder)?.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::Error::other("the folder is another user's"));
@@ -56,8 +59,8 @@ fn make(folder: &Path) -> io::Result<()> {
     for (_, size, path) in files.into_iter().rev() {
         bytes += size;
         if bytes > MAX_BYTES {
-            // A node that needs the module compiles it again. Another process may have deleted the
-            // file first.
+            // An evicted module is recompiled on demand. Ignore errors, because another process may
+            // have deleted the file.
             let _gone = fs::remove_file(path);
         }
     }

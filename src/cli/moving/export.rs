@@ -1,7 +1,8 @@
-//! `kinfold export`: writes the items of a table to files that `kinfold import` takes.
+//! `kinfold export`: writes a table's items to files that `kinfold import` can read.
 //!
-//! Promises: nothing that is there is overwritten; after a break the same command goes on, and no item comes
-//! twice. Not promised: one moment. A table that is written meanwhile is read page by page.
+//! Guarantees: existing files are not overwritten. Rerunning an interrupted export resumes it
+//! without duplicating items. The export is not a consistent snapshot, because the table is read
+//! page by page.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{Seek, SeekFrom, Write};
@@ -31,33 +32,33 @@ Examples:
   kinfold export profiles profiles.ndjson.gz
   kinfold export profiles people.csv --partition-key email";
 
-/// Writes the items of a table to files
+/// Export a table to files
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ExportArgs {
-    /// The table
+    /// Table to export
     table: String,
-    /// The file or folder to make
+    /// File or directory to create
     path: PathBuf,
-    /// What the files get [default: what the name and the table say]
+    /// Output format [default: inferred from the file name and table type]
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// The field that gets an item's partition key, in a table of kinfold's own API
+    /// Field to write the partition key to, for non-DynamoDB tables
     #[arg(long, value_name = "FIELD")]
     partition_key: Option<String>,
-    /// The field that gets its sort key
+    /// Field to write the sort key to
     #[arg(long, value_name = "FIELD", requires = "partition_key")]
     sort_key: Option<String>,
 }
 
-/// How far an export has come.
+/// The checkpointed progress of an export.
 #[derive(Default, Serialize, Deserialize)]
 struct Reached {
     items: u64,
     bytes: u64,
-    /// Where the next page begins, as its API says it.
+    /// The cursor or `LastEvaluatedKey` of the next page, as raw JSON.
     next: Option<String>,
-    /// Those of a CSV file.
+    /// The column names of a CSV export.
     columns: Vec<String>,
 }
 
@@ -68,7 +69,8 @@ struct Source<'a> {
 }
 
 impl Source<'_> {
-    /// The items of a page, and where the next one begins.
+    /// Fetches one page. Returns its records and the next cursor, which is `None` after the last
+    /// page.
     async fn page(&self, next: Option<&str>) -> Result<(Vec<Record>, Option<String>), CliError> {
         #[derive(Deserialize)]
         struct Page {
@@ -105,7 +107,8 @@ impl Source<'_> {
         Ok((records, next.map(|next| next.get().to_owned())))
     }
 
-    /// An item as a list has it, without what only counts in its table.
+    /// Converts an item of a scan response into an export record, dropping table-specific metadata
+    /// such as its ETag and context.
     fn of_listed(&self, item: &str) -> Result<Record, String> {
         type Members<'j> = BTreeMap<String, &'j RawValue>;
         let mut listed: Members<'_> = serde_json::from_str(item).map_err(|it| it.to_string())?;
@@ -132,12 +135,12 @@ impl Source<'_> {
             }
             listed = value;
         }
-        // A line break in JSON is never within a string.
+        // Replacing line breaks is safe, because JSON strings cannot contain them unescaped.
         let json = serde_json::to_string(&listed).map_err(|it| it.to_string())?;
         Ok(Record::Json(json.replace(['\r', '\n'], " ")))
     }
 
-    /// The names of all attributes, for which the table is read once more.
+    /// Scans the whole table to collect all attribute names, for the CSV header.
     async fn columns(&self) -> Result<Vec<String>, CliError> {
         let (mut names, mut next) = (BTreeSet::new(), None);
         loop {
@@ -153,7 +156,7 @@ impl Source<'_> {
     }
 }
 
-/// The lines of a page. Those of a CSV file begin with the columns if it is the first.
+/// Encodes a page of records in `format`. The first page of a CSV export includes the header row.
 fn lines(records: Vec<Record>, format: Format, reached: &Reached) -> Result<Vec<u8>, String> {
     let line = |record: Record| match format {
         Format::Dynamodb => {
@@ -185,14 +188,15 @@ fn lines(records: Vec<Record>, format: Format, reached: &Reached) -> Result<Vec<
     writer.into_inner().map_err(|it| it.to_string())
 }
 
-/// A whole gzip file. Several in a row are one, so an export can go on behind any page.
+/// Compresses `bytes` as a complete gzip member. Concatenated members form a valid file, so an
+/// export can resume after any page.
 fn gzipped(bytes: &[u8]) -> std::io::Result<Vec<u8>> {
     let mut packed = GzEncoder::new(Vec::new(), flate2::Compression::fast());
     packed.write_all(bytes)?;
     packed.finish()
 }
 
-/// Makes the folder of an export as DynamoDB has it, and returns the file for the items.
+/// Creates the directory layout of a DynamoDB export and returns the path of its data file.
 async fn folder(source: &Source<'_>) -> Result<PathBuf, CliError> {
     let (data, described) =
         (source.args.path.join("data"), source.args.path.join("describe-table.json"));
@@ -205,7 +209,7 @@ async fn folder(source: &Source<'_>) -> Result<PathBuf, CliError> {
     Ok(data.join("items.json.gz"))
 }
 
-/// What the files get.
+/// Determines the output format from `--format`, the file extension and the table type.
 fn format(args: &ExportArgs, is_dynamodb: bool) -> Result<Format, CliError> {
     let name = args.path.to_string_lossy().to_lowercase();
     let format = args.format.unwrap_or(match name.trim_end_matches(".gz").rsplit('.').next() {
@@ -220,7 +224,8 @@ fn format(args: &ExportArgs, is_dynamodb: bool) -> Result<Format, CliError> {
     Ok(format)
 }
 
-/// The note of this export, and how far an earlier attempt has come.
+/// Returns the export's checkpoint and any earlier progress. Fails if the output exists without a
+/// matching checkpoint.
 fn begin(args: &ExportArgs, table: &Value) -> Result<(Note, Reached), CliError> {
     let note = Note {
         path: args.path.components().as_path().with_added_extension("export"),

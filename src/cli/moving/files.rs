@@ -1,7 +1,8 @@
-//! The records of the files that are imported.
+//! Reads records from import files.
 //!
-//! Promises: files are read as they are needed, whatever their size; they may be gzipped, have a byte order mark
-//! and any line ends; a CSV file may have semicolons or tabs; an error names its file and line.
+//! Guarantees: files are streamed, whatever their size. They may be gzipped, and may have a byte
+//! order mark and any line endings. CSV files may use semicolons or tabs. Errors name the file and
+//! line.
 
 use std::fs::File;
 use std::io::{BufRead, BufReader, Cursor, Read};
@@ -16,15 +17,15 @@ use super::{Format, at, plain, wrong};
 use crate::cli::error::CliError;
 use crate::text;
 
-/// The longest line, in bytes: the largest value that a table may take, in base64.
+/// Maximum length of an input line, in bytes. Fits the largest possible value in base64.
 const MAX_LINE_BYTES: u64 = 24 << 20;
-/// The largest file that is tried as the description of a table, in bytes.
+/// Files larger than this many bytes are not probed for a table description.
 const MAX_DESCRIPTION_BYTES: u64 = 1 << 20;
 
-/// One item.
+/// One imported or exported item.
 pub enum Record {
     Attributes(Attributes),
-    /// Ordinary JSON, as it is written.
+    /// A plain JSON object, as unparsed text.
     Json(String),
 }
 
@@ -44,14 +45,15 @@ impl Record {
     }
 }
 
-/// The files that a path names.
+/// The data files found at an import path.
 pub struct Files {
     pub all: Vec<PathBuf>,
-    /// What `describe-table` said, if that is among them.
+    /// The table description, if one of the files is the output of `aws dynamodb describe-table`.
     pub description: Option<serde_json::Value>,
 }
 
-/// The table in the output of `describe-table`; none if the file is something else.
+/// Reads the `Table` object from `describe-table` output. Returns `None` if the file contains
+/// anything else.
 pub fn description(path: &Path) -> Option<serde_json::Value> {
     std::fs::metadata(path).ok().filter(|found| found.len() <= MAX_DESCRIPTION_BYTES)?;
     let bytes = std::fs::read(path).ok()?;
@@ -59,14 +61,15 @@ pub fn description(path: &Path) -> Option<serde_json::Value> {
     Some(all.get_mut("Table")?.take()).filter(|table| table["KeySchema"].is_array())
 }
 
-/// What a file's name ends with, before `.gz`.
+/// Returns a file's lowercase extension, ignoring a trailing `.gz`.
 fn extension(path: &Path) -> String {
     let name = path.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
     name.trim_end_matches(".gz").rsplit('.').next().unwrap_or_default().to_owned()
 }
 
 impl Files {
-    /// A file, or the files with items in and below a folder, by their names.
+    /// Returns the file at `path`, or all data files under it, sorted by name, if it is a
+    /// directory.
     pub fn of(path: &Path) -> Result<Self, CliError> {
         let mut files = Files { all: Vec::new(), description: None };
         match std::fs::metadata(path).map_err(at(path))? {
@@ -109,7 +112,7 @@ impl Files {
     }
 }
 
-/// The text of a file, in UTF-8 and without a mark.
+/// Opens a file as UTF-8 text, decompressing gzip and removing any byte order mark.
 fn open(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
     let mut file: Box<dyn BufRead> = Box::new(BufReader::new(File::open(path).map_err(at(path))?));
     if file.fill_buf().map_err(at(path))?.starts_with(&[0x1f, 0x8b]) {
@@ -117,7 +120,7 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
     }
     match file.fill_buf().map_err(at(path))? {
         [0xef, 0xbb, 0xbf, ..] => file.consume(3),
-        // UTF-16 comes from spreadsheets, whose files are small.
+        // Convert UTF-16 in memory. Such files come from spreadsheets and are small.
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [_, 0, ..] | [0, ..] => {
             let mut bytes = Vec::new();
             file.read_to_end(&mut bytes).map_err(at(path))?;
@@ -130,10 +133,11 @@ fn open(path: &Path) -> Result<Box<dyn BufRead>, CliError> {
     Ok(file)
 }
 
-/// Records with their lines, or what is wrong in a line.
+/// An iterator over line numbers, each with a record or a parse error.
 pub type Records = Box<dyn Iterator<Item = (u64, Result<Record, String>)>>;
 
-/// The records of a file. Without a format, its name says whether it is CSV, and each line which JSON it is.
+/// Returns the records of a file. Without `format`, CSV is detected by file extension, and the JSON
+/// dialect per line.
 pub fn records(path: &Path, format: Option<Format>) -> Result<Records, CliError> {
     let mut file = open(path)?;
     if format.map_or(["csv", "tsv"].contains(&&*extension(path)), |it| it == Format::Csv) {
@@ -177,15 +181,16 @@ fn record(line: &str, format: Option<Format>) -> Result<Record, String> {
     }
 }
 
-/// The rows of a CSV file. Each cell is a string, and an empty one is no attribute, as at Amazon.
+/// Returns the records of a CSV file. As on AWS, every cell is a string and empty cells are
+/// omitted.
 fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
     let first = file.fill_buf().map_err(|error| error.to_string())?;
     let first =
         first.trim_ascii_start().split(|byte| b"\r\n".contains(byte)).next().unwrap_or_default();
-    // What is in quotes separates nothing.
+    // Ignore quoted text when detecting the delimiter.
     let bare = || first.split(|byte| *byte == b'"').step_by(2).flatten();
     let separator = b"|\t;,".iter().max_by_key(|it| bare().filter(|byte| byte == it).count());
-    // Excel may say it in a line of its own.
+    // Excel may declare the delimiter in a leading `sep=` line.
     let said = usize::from(first.starts_with(b"sep="));
     let mut reader = csv::ReaderBuilder::new();
     reader.delimiter(*separator.unwrap_or(&b',')).has_headers(false).flexible(true);
@@ -194,7 +199,7 @@ fn rows(mut file: Box<dyn BufRead>) -> Result<Records, String> {
     let mut rows = rows.filter(move |row| !row.as_ref().is_ok_and(is_empty));
     let why = |error: csv::Error| format!("{error}; save the file as UTF-8");
     let names = rows.next().transpose().map_err(why)?.unwrap_or_default();
-    // A file with a space after each separator of its first line has them in the other lines, too.
+    // If the header has a space after each delimiter, strip that space from data rows too.
     let is_spaced = names.len() > 1 && names.iter().skip(1).all(|name| name.starts_with(' '));
     let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
     if let Some(twice) =

@@ -1,7 +1,8 @@
-//! `kinfold import`: writes the items of files into a table.
+//! `kinfold import`: loads items from files into a table.
 //!
-//! Promises: all files are read and checked before anything is written; of two items with one key the later one
-//! counts; after a break the same command goes on, a few thousand items back at most.
+//! Guarantees: all files are validated before any item is written. If two items have the same key,
+//! the later one wins. Rerunning an interrupted import resumes it, repeating at most a few thousand
+//! items.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -22,11 +23,11 @@ use crate::cli::error::{CliError, expect_success};
 use crate::cli::output::{cell, list};
 use crate::protocol::catalog::Digest;
 
-/// How many items and bytes are under way at a time, and noted together: enough to fill the commits of a node,
-/// and a quarter of what it takes.
+/// Maximum number of items in flight between two checkpoints. Enough to fill a node's group
+/// commits, and a quarter of its request limit.
 const ROUND_ITEMS: usize = 1_000;
 const ROUND_BYTES: usize = 8 << 20;
-/// The most items of one request, as the DynamoDB API has it.
+/// Items per request. This is DynamoDB's `BatchWriteItem` limit.
 const BATCH: usize = 25;
 
 const EXAMPLES: &str = "\
@@ -40,42 +41,44 @@ Examples:
   kinfold import profiles people.csv --partition-key email
   kinfold import events events.ndjson --partition-key customer --sort-key at";
 
-/// Writes the items of files into a table
+/// Import items from files into a table
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct ImportArgs {
-    /// The table
+    /// Table to import into
     table: String,
-    /// A file, or a folder
+    /// File or directory to import
     path: PathBuf,
-    /// What the files have [default: what their names and lines say]
+    /// Input format [default: inferred from file names and contents]
     #[arg(long, value_enum)]
     format: Option<Format>,
-    /// The output of `aws dynamodb describe-table`, if it lies elsewhere
+    /// File with the output of `aws dynamodb describe-table`, if it is not in the import directory
     #[arg(long, value_name = "FILE")]
     description: Option<PathBuf>,
-    /// The field that is an item's partition key, in a table of kinfold's own API
+    /// Field to use as the partition key, for non-DynamoDB tables
     #[arg(long, value_name = "FIELD")]
     partition_key: Option<String>,
-    /// The field that is its sort key
+    /// Field to use as the sort key
     #[arg(long, value_name = "FIELD", requires = "partition_key")]
     sort_key: Option<String>,
-    /// Send each item as an operation, to a table of a data type
+    /// Send each item as an operation, for data-type tables
     #[arg(long)]
     operations: bool,
 }
 
-/// What kind of table takes the items.
+/// The kind of table that items are imported into.
 enum Target {
     DynamoDb(Shape),
-    /// With the fields that are its keys; none if lines are items as lists show them.
+    /// A non-DynamoDB table, with the names of the key fields. The list is empty if the input is in
+    /// `kinfold list` format.
     Own(Vec<String>),
 }
 
-/// An item on its way: what tells it from others, and its JSON in a request.
+/// An item ready to be sent: its key, for duplicate detection, and its request JSON.
 type Ready = (String, String);
 
-/// The value of a key attribute, which text files have as a string.
+/// Converts a key attribute to the type that the schema declares, because CSV files only contain
+/// strings.
 fn typed(key: &Key, value: &Attribute) -> Result<Attribute, String> {
     let text = plain::text(value);
     let typed = match &*key.type_name {
@@ -166,7 +169,7 @@ impl Target {
         }
     }
 
-    /// All items of all files, or the first error.
+    /// Returns an iterator over the prepared items of all files. Errors include the file and line.
     fn items<'a>(
         &'a self,
         files: &'a Files,
@@ -186,7 +189,7 @@ impl Target {
     }
 }
 
-/// The request that makes a table like one that is described.
+/// Builds a `CreateTable` request from `describe-table` output.
 fn creation(name: &str, described: &Value) -> String {
     let kept = [
         "KeySchema",
@@ -204,7 +207,8 @@ fn creation(name: &str, described: &Value) -> String {
     request.to_string()
 }
 
-/// The kind of the table, which is made first if it is described and missing; and whether it was.
+/// Looks up the target table, first creating it from the description if it is missing. Also returns
+/// whether it was created.
 async fn target(
     client: &Client,
     args: &ImportArgs,
@@ -239,7 +243,8 @@ async fn target(
     }
 }
 
-/// Writes some items. Each has a name, under which a table of kinfold's own API takes it once.
+/// Writes one batch. Each item comes with an idempotency key, which non-DynamoDB tables use to
+/// deduplicate retries.
 async fn send(
     client: &Client,
     (table, verb): (&str, Option<&str>),
@@ -268,7 +273,7 @@ async fn send(
     Err(CliError::refused_late(failed.unwrap_or(&told)))
 }
 
-/// Writes the items of a round, all at once.
+/// Writes the items of one round as concurrent batches.
 async fn write(
     client: &Client,
     args: &ImportArgs,
@@ -289,7 +294,7 @@ async fn write(
     sending.join_all().await.into_iter().collect()
 }
 
-/// The note of this import, which is another one if a file has changed.
+/// Returns the checkpoint of this import. Changing an argument or an input file invalidates it.
 fn note(common: &Common, args: &ImportArgs, files: &Files) -> Note {
     let state = |path| std::fs::metadata(path).ok().map(|it| (it.len(), it.modified().ok()));
     let states: Vec<_> = files.all.iter().map(state).collect();
@@ -323,7 +328,7 @@ pub async fn run(common: &Common, args: ImportArgs) -> Result<(), CliError> {
         note.write(json!({"items": bar.position(), "run": run}))?;
         let (mut round, mut keys, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
         while round.len() < ROUND_ITEMS && bytes < ROUND_BYTES {
-            // An item whose key comes again waits for the next round.
+            // End the round at a duplicate key, so that the later item is written last.
             let is_next =
                 |item: &Result<Ready, _>| !item.as_ref().is_ok_and(|(key, _)| keys.contains(key));
             let Some((key, json)) = items.next_if(is_next).transpose()? else {

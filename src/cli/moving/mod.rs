@@ -1,7 +1,7 @@
-//! `kinfold import` and `kinfold export`: items from files into a table, and back.
+//! `kinfold import` and `kinfold export`: move items between files and tables.
 //!
-//! `files.rs` reads the records of files, `plain.rs` turns attributes into ordinary JSON and back, and this file
-//! has what both commands need: the table, and a note of how far they have come.
+//! `files` reads records from input files, and `plain_json` converts between DynamoDB attributes
+//! and plain JSON. This module has the shared helpers: retries, DynamoDB requests and checkpoints.
 
 pub mod export;
 mod files;
@@ -23,19 +23,19 @@ use super::error::{CliError, expect_success};
 use super::output::{Output, cell};
 use crate::api::dynamodb::KEYED_PATH;
 
-/// How often a request is sent that may succeed later, and the pause before the second time, which doubles: half
-/// a minute in all.
+/// Maximum number of attempts for a retryable request. The backoff doubles each time, for a total
+/// of about 30 seconds.
 const ATTEMPTS: u32 = 9;
 const PAUSE: Duration = Duration::from_millis(125);
 
-/// How a file holds items.
+/// The file format of an import or export.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, ValueEnum)]
 pub enum Format {
-    /// Lines like {"Item":{"id":{"S":"a"}}}, as DynamoDB exports them to S3
+    /// DynamoDB JSON as exported to S3, with lines like {"Item":{"id":{"S":"a"}}}
     Dynamodb,
-    /// One JSON object a line
+    /// One JSON object per line
     Ndjson,
-    /// A line of names, then one line an item
+    /// A header row, then one row per item
     Csv,
 }
 
@@ -47,7 +47,8 @@ fn at(path: &Path) -> impl Fn(std::io::Error) -> CliError {
     |source| CliError::File { path: path.to_owned(), source }
 }
 
-/// Sends something until it is not refused for the moment. It has to be safe to send twice.
+/// Calls `send`, retrying temporary failures with exponential backoff. The request must be
+/// idempotent.
 async fn patiently<T, F>(mut send: impl FnMut() -> F) -> Result<T, CliError>
 where
     F: Future<Output = Result<T, CliError>>,
@@ -63,7 +64,7 @@ where
     send().await
 }
 
-/// The error of something that was not done, and may be later.
+/// Builds an error for a temporary failure, which can be retried.
 fn not_now(code: &str, detail: String) -> CliError {
     CliError::Refused {
         status: StatusCode::SERVICE_UNAVAILABLE,
@@ -73,7 +74,7 @@ fn not_now(code: &str, detail: String) -> CliError {
     }
 }
 
-/// Asks for an operation of the DynamoDB API.
+/// Calls a DynamoDB API operation. Throttling and internal errors are returned as retryable.
 async fn dynamodb(client: &Client, operation: &str, body: &str) -> Result<Reply, CliError> {
     let request = Request::post(KEYED_PATH, body.to_owned()).content_type("application/json")?;
     let target = format!("DynamoDB_20120810.{operation}");
@@ -98,15 +99,16 @@ async fn dynamodb(client: &Client, operation: &str, body: &str) -> Result<Reply,
     })
 }
 
-/// The path of a table.
+/// Returns the HTTP path of a table.
 fn path_of(table: &str) -> String {
     format!("/v1/tables/{}", segment(table.as_bytes()))
 }
 
-/// A file that says how far a command has come with a task, and goes when that is done.
+/// A file that records the progress of an import or export so that it can resume. It is deleted on
+/// completion.
 struct Note {
     path: PathBuf,
-    /// What the command does. A note of another task counts for nothing.
+    /// Identifies the command's arguments and inputs. A checkpoint for a different task is ignored.
     task: Value,
 }
 

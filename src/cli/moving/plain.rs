@@ -1,7 +1,7 @@
-//! Attributes as ordinary JSON, and back.
+//! Converts between DynamoDB attributes and plain JSON.
 //!
-//! Promises: numbers keep all their digits. Ordinary JSON has neither sets nor binaries: sets become lists, and
-//! binaries their base64.
+//! Guarantees: numbers keep their full precision. Plain JSON has no sets or binaries, so sets
+//! become arrays and binaries become base64 strings.
 
 use std::collections::BTreeMap;
 
@@ -10,10 +10,10 @@ use base64::engine::general_purpose::STANDARD;
 use kinfold_attributes::{Attributes, Value};
 use serde_json::value::RawValue;
 
-/// The most levels of a value, as in the DynamoDB API.
+/// Maximum nesting depth of a value. Matches the DynamoDB limit.
 const MAX_LEVELS: usize = 32;
 
-/// The attributes of a JSON object.
+/// Parses a plain JSON object into DynamoDB attributes.
 pub fn read(json: &str) -> Result<Attributes, String> {
     members(json, 1)
 }
@@ -45,7 +45,7 @@ pub fn quoted(text: &str) -> String {
     serde_json::Value::from(text).to_string()
 }
 
-/// The JSON object of these attributes.
+/// Formats DynamoDB attributes as a plain JSON object.
 pub fn write(item: &Attributes) -> String {
     let all = item.iter().map(|(name, value)| format!("{}:{}", quoted(name), json(value)));
     format!("{{{}}}", all.collect::<Vec<_>>().join(","))
@@ -66,7 +66,7 @@ fn json(value: &Value) -> String {
     format!("[{}]", all.join(","))
 }
 
-/// A value as a key, or in a cell of a table.
+/// Formats a value as unquoted text, for a key or a CSV cell.
 pub fn text(value: &Value) -> String {
     match value {
         Value::String(text) => text.clone(),

@@ -1,12 +1,11 @@
-//! `kinfold reconciler build`: builds a crate into a module that a node accepts.
+//! `kinfold reconciler build`: compiles a crate into a module that nodes accept.
 //!
-//! Promises: the result is a component that this build's sandbox has loaded: it imports nothing,
-//! exports what the contract asks for, and describes itself. Its bytes contain no path of this
-//! machine. The file appears whole or not at all. The crate's flags apply as with cargo, from its
-//! `.cargo/config.toml` as well as from `RUSTFLAGS`. If there is no WebAssembly target, the error
-//! says what to install.
+//! Guarantees: the output is a WebAssembly component that loads in this binary's sandbox: it has no
+//! imports, exports the required interface, and describes itself. It contains no local paths and is
+//! written atomically. Flags from `.cargo/config.toml` and `RUSTFLAGS` apply as they do with cargo.
+//! If the WebAssembly target is missing, the error explains how to install it.
 //!
-//! Not promised: that the module is lawful; `check` and `push` find that out.
+//! Building does not check the merge laws; `check` and `push` do.
 
 use std::fs;
 use std::io::{self, BufRead, BufReader, Write};
@@ -33,22 +32,22 @@ Examples:
   kinfold reconciler build merges/tally --output tally.wasm
   kinfold reconciler build -- --no-default-features --features guest";
 
-/// Builds a crate into a module
+/// Compile a crate into a module
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct BuildArgs {
-    /// The crate's folder
+    /// Crate directory
     #[arg(default_value = ".")]
     dir: PathBuf,
-    /// Where to write the module [default: NAME.wasm in the crate's folder]
+    /// Output file [default: NAME.wasm in the crate directory]
     #[arg(long, value_name = "FILE")]
     output: Option<PathBuf>,
-    /// What cargo is told besides, such as --features
+    /// Additional arguments for cargo, such as --features
     #[arg(last = true, value_name = "CARGO ARGUMENTS")]
     cargo: Vec<String>,
 }
 
-/// Why the module could not be built.
+/// An error from building a module.
 #[derive(Debug, thiserror::Error)]
 pub enum BuildError {
     #[error(transparent)]
@@ -75,7 +74,7 @@ pub enum BuildError {
     Io { path: PathBuf, source: io::Error },
 }
 
-/// What cargo says of the crate.
+/// The fields of `cargo metadata` that the build needs.
 #[derive(Debug)]
 struct Package {
     name: String,
@@ -108,7 +107,7 @@ pub fn run(common: &Common, args: &BuildArgs) -> Result<(), CliError> {
     ))
 }
 
-/// The module's file and its description.
+/// The output path and metadata of a built module.
 struct Built {
     name: String,
     path: PathBuf,
@@ -128,7 +127,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     if !dir.join("Cargo.toml").is_file() {
         return Err(BuildError::NoCrate { dir: args.dir.clone() });
     }
-    // The compiler comes first: without one, nothing else matters.
+    // Find the toolchain first, because a missing compiler is the most useful error to report.
     let toolchain = toolchain::find(&dir)?;
     let package = package(&toolchain, &dir)?;
     let core = compile(&toolchain, &package, &dir, &args.cargo)?;
@@ -137,7 +136,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     let sandbox = Sandbox::new(SandboxLimits::default(), None)?;
     let invalid = |source| BuildError::Invalid { name: package.name.clone(), source };
     let component = sandbox.encode(&core).map_err(invalid)?;
-    // A node does the same with an upload, so that a bad module is refused here already.
+    // Validate the module as a node does on upload, so that errors show up at build time.
     let loaded = sandbox.prepare(&component).map_err(invalid)?;
     for path in private_paths(&toolchain, &package, &dir) {
         if holds(&component, path.as_bytes()) {
@@ -151,7 +150,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
         None if args.dir == Path::new(".") => PathBuf::from(file),
         None => args.dir.join(file),
     };
-    // Temporary files are private by default, but a module is no secret.
+    // Temporary files default to mode 0600, but a module should be world-readable.
     write_whole(&path, &component, 0o644)?;
     Ok(Built {
         name: package.name,
@@ -163,7 +162,7 @@ fn build(args: &BuildArgs) -> Result<Built, BuildError> {
     })
 }
 
-/// Replaces the file in one step: a reader finds either the old module or the new one.
+/// Replaces a file atomically, so that readers never see a partial write.
 fn write_whole(path: &Path, bytes: &[u8], mode: u32) -> Result<(), BuildError> {
     let folder = match path.parent() {
         Some(folder) if folder != Path::new("") => folder,
@@ -207,10 +206,9 @@ fn package(toolchain: &Toolchain, dir: &Path) -> Result<Package, BuildError> {
     Ok(Package { name, manifest, target_dir: PathBuf::from(target_dir) })
 }
 
-/// Writes a program that cargo runs instead of the compiler. It runs the compiler with further
-/// flags, which rename folders of this machine: flags that are given to cargo would replace the
-/// crate's own. The file is the same in every build, since cargo would otherwise take it for
-/// another compiler.
+/// Writes a `RUSTC_WRAPPER` script that adds `--remap-path-prefix` flags. Passing them through
+/// `RUSTFLAGS` would override the crate's own flags. The script is identical across builds, so that
+/// cargo does not see a new compiler and rebuild.
 fn wrapper(toolchain: &Toolchain, package: &Package) -> Result<PathBuf, BuildError> {
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "'\\''"));
     let before = std::env::var("RUSTC_WRAPPER").unwrap_or_default();
@@ -229,7 +227,7 @@ fn wrapper(toolchain: &Toolchain, package: &Package) -> Result<PathBuf, BuildErr
     Ok(path)
 }
 
-/// Runs cargo, whose progress is shown as usual, and returns the core module.
+/// Runs cargo with its normal progress output, and returns the path of the core WASM module.
 fn compile(
     toolchain: &Toolchain,
     package: &Package,
@@ -238,7 +236,7 @@ fn compile(
 ) -> Result<PathBuf, BuildError> {
     let mut command = Command::new(&toolchain.cargo);
     command
-        // `rustc` builds one crate type: together with an rlib there would be no LTO.
+        // Use `cargo rustc` to build only the cdylib. Building an rlib as well would disable LTO.
         .args(["rustc", "--release", "--lib", "--crate-type", "cdylib"])
         .args(["--target", TARGET, "--message-format", "json-render-diagnostics"])
         .args(&toolchain.arguments)
@@ -256,7 +254,7 @@ fn compile(
     if let Some(stdout) = child.stdout.take() {
         for line in BufReader::new(stdout).lines() {
             let line = line.map_err(at(&toolchain.cargo))?;
-            // Other lines are messages of other kinds, or come from a build script.
+            // Skip lines that are not JSON, such as build script output.
             if let Ok(message) = serde_json::from_str::<Value>(&line) {
                 made = artifact(&message, &package.manifest).or(made);
             }
@@ -269,7 +267,8 @@ fn compile(
     made.ok_or_else(failed)
 }
 
-/// The module's file, if this message of cargo's is about this crate.
+/// Returns the `.wasm` path from a cargo JSON message, or `None` if the message is not this crate's
+/// artifact.
 fn artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
     if message["reason"] != "compiler-artifact"
         || Path::new(message["manifest_path"].as_str()?) != manifest
@@ -280,11 +279,11 @@ fn artifact(message: &Value, manifest: &Path) -> Option<PathBuf> {
     files.iter().filter_map(Value::as_str).find(|file| file.ends_with(".wasm")).map(PathBuf::from)
 }
 
-/// A folder of this machine, and the name that replaces it in a module.
+/// A local directory and the path that replaces it in the compiled module.
 type Renamed = (PathBuf, String);
 
-/// The folders that are renamed for every crate of the build. They are the same for all crates that
-/// are built on this machine, so that builds with a common target folder share their results.
+/// Returns the path remappings for all crates in the build. They do not depend on the crate, so
+/// builds that share a target directory can share artifacts.
 fn shared_folders(toolchain: &Toolchain) -> Vec<Renamed> {
     let home = std::env::var_os("HOME").map(PathBuf::from);
     let home = home.map(|home| (home, "/home".to_owned()));
@@ -295,8 +294,8 @@ fn shared_folders(toolchain: &Toolchain) -> Vec<Renamed> {
     in_order(home.into_iter().chain(known).collect())
 }
 
-/// The folders that are renamed for the crate itself. (Other crates in its folder are compiled by
-/// relative paths, which reveal nothing.)
+/// Returns the path remappings for the root crate. Path dependencies inside its directory use
+/// relative paths and need none.
 fn own_folders(package: &Package, dir: &Path) -> Vec<Renamed> {
     in_order(vec![
         (dir.to_owned(), format!("/{}", package.name)),
@@ -304,8 +303,8 @@ fn own_folders(package: &Package, dir: &Path) -> Vec<Renamed> {
     ])
 }
 
-/// Sorts the folders so that inner ones come last, since the compiler uses the last one that
-/// matches. A home such as `/` occurs in every text and reveals nothing.
+/// Sorts remappings so that nested directories come last, because rustc uses the last match. Drops
+/// `/`, which matches everything and reveals nothing.
 fn in_order(mut folders: Vec<Renamed>) -> Vec<Renamed> {
     folders.retain(|(folder, _)| folder.components().count() > 1);
     folders.sort_by_key(|(folder, _)| folder.components().count());
@@ -317,7 +316,7 @@ fn flags(folders: Vec<Renamed>) -> Vec<String> {
     folders.into_iter().map(flag).collect()
 }
 
-/// The paths that must not occur in a module.
+/// Returns the local paths that must not appear in a built module.
 fn private_paths(toolchain: &Toolchain, package: &Package, dir: &Path) -> Vec<String> {
     let folders = [shared_folders(toolchain), own_folders(package, dir)].concat();
     folders

@@ -1,4 +1,4 @@
-//! `kinfold reconciler delete`: deletes a module and its versions, unless a table names it.
+//! `kinfold reconciler delete`: deletes all versions of a module, unless a table uses it.
 
 use clap::Args;
 use kinfold_client::Request;
@@ -10,9 +10,9 @@ use super::path;
 
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
-    /// The module's name
+    /// Name of the module
     name: String,
-    /// Delete all of its versions
+    /// Confirm the deletion of all versions
     #[arg(long)]
     yes: bool,
 }

@@ -1,8 +1,8 @@
-//! `kinfold reconciler dry-run`: shows what a module would make of a table's items, before it is
-//! live.
+//! `kinfold reconciler dry-run`: compares a candidate module with a table's current one on stored
+//! items, before deployment.
 //!
-//! Promises: nothing is changed anywhere; the exit code is 0 only when clients would get the same
-//! for every item that was tried, and otherwise 7 (`EXIT_DIFFERS`).
+//! Guarantees: nothing is modified. The exit code is 0 only if every tested item reads the same
+//! with both modules, and 7 (`EXIT_DIFFERS`) otherwise.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,25 +31,25 @@ Examples:
 
 Exit codes: 0 the same everywhere, 7 something differs, fails, or cannot be read.";
 
-/// How long the node may send nothing: it reports its progress several times a second, once both
-/// modules are compiled.
+/// How long the response stream may be silent. Once both modules are compiled, the node reports
+/// progress several times per second.
 const PATIENCE: Duration = Duration::from_secs(120);
-/// How many lines of a value are shown.
+/// Maximum number of lines printed per value.
 const MAX_LINES: usize = 24;
 
 #[derive(Args, Debug)]
 pub struct DryRunArgs {
-    /// A module's file, a reconciler's name, or a digest (sha256:…) that one had
+    /// Module to test: a file, a reconciler name, or the digest (sha256:…) of an uploaded version
     module: String,
-    /// The table to try it on
+    /// Table whose items to test
     #[arg(long)]
     table: String,
-    /// How many items to try at most [default: 1000]
+    /// Maximum number of items to test [default: 1000]
     #[arg(long)]
     limit: Option<u64>,
 }
 
-/// The module to try, by the form of the argument.
+/// The candidate module of a dry run, identified by file, digest or name.
 enum Module {
     File(PathBuf),
     Digest(String),
@@ -108,10 +108,10 @@ pub async fn run(common: &Common, args: DryRunArgs) -> Result<(), CliError> {
     verdict(&report, &args.table)
 }
 
-/// Sends a dry run's request, shows its progress, and returns its report.
+/// Sends a dry run request, displays its progress, and returns the final report.
 pub(super) async fn follow(client: &Client, request: Request) -> Result<Value, CliError> {
     let request = request.header(hyper::header::ACCEPT, "application/x-ndjson")?;
-    // The bar hides itself where standard error is no terminal.
+    // The progress bar is hidden automatically if stderr is not a terminal.
     let bar = ProgressBar::new(0);
     if let Ok(style) =
         ProgressStyle::with_template("{msg} [{bar:32}] {pos}/{len} partitions, {elapsed}")
@@ -149,7 +149,7 @@ fn advance(bar: &ProgressBar, event: &Value) {
     });
 }
 
-/// The result, as an exit code for scripts and as a line.
+/// Returns an error if the dry run found any differences or failures.
 fn verdict(report: &Value, table: &str) -> Result<(), CliError> {
     let figure = |key: &str| report[key].as_u64().unwrap_or_default();
     let parts: Vec<String> = [
@@ -172,8 +172,8 @@ fn verdict(report: &Value, table: &str) -> Result<(), CliError> {
     })
 }
 
-/// The answer to a change, if it was made. Findings about stored items are printed, since they are
-/// too long for the single line of an error.
+/// Returns the response if a table or module change was applied. If the change needs confirmation,
+/// first prints the dry run findings, which do not fit in a one-line error.
 pub fn expect_changed(output: &Output, reply: Reply) -> Result<Reply, CliError> {
     if reply.problem().code != "needs_confirm" {
         return expect_success(reply);
@@ -230,7 +230,7 @@ fn show(output: &Output, report: &Value, shown: &str) -> Result<(), CliError> {
     figures(output, report)
 }
 
-/// Prints the counts, and examples.
+/// Prints a dry run's counts, costs, failures and example items.
 fn figures(output: &Output, report: &Value) -> Result<(), CliError> {
     let mut row = vec![cell(&report["sibling_sets"]), cell(&report["states"])];
     for key in ["same", "different", "failed", "unresolved", "unreadable"] {
@@ -327,7 +327,7 @@ fn side_by_side(output: &Output, title: &str, examples: &[Value]) -> Result<(), 
     output.table(&["item", "siblings", "present", "candidate"], rows)
 }
 
-/// The name of an item for people.
+/// Formats an item's key as `partition_key` or `partition_key/sort_key`.
 pub(super) fn name_of(item: &Value) -> String {
     match item["sort_key"].as_str() {
         Some(sort_key) => format!("{}/{sort_key}", cell(&item["key"])),
@@ -335,7 +335,7 @@ pub(super) fn name_of(item: &Value) -> String {
     }
 }
 
-/// A sibling on one line.
+/// Formats a sibling as one line: the node that wrote it and a preview of its value.
 fn brief(sibling: &Value) -> String {
     let value = match &sibling["value"] {
         Value::Null => "deleted".to_owned(),
@@ -348,7 +348,7 @@ fn brief(sibling: &Value) -> String {
     format!("{}: {value}", cell(&sibling["node"]))
 }
 
-/// One result, with marks where it differs from the other one.
+/// Formats one module's merge result, marking the lines that differ from `other`.
 fn side(mine: &Value, other: &Value) -> String {
     match mine["outcome"].as_str() {
         Some("value") if mine["value_base64"] == true => {
@@ -381,17 +381,17 @@ fn side(mine: &Value, other: &Value) -> String {
     }
 }
 
-/// What the other side has at the same place.
+/// The value at the same JSON position in the other module's result.
 #[derive(Clone, Copy)]
 enum Other<'a> {
-    /// There is no other side to compare with.
+    /// The other result is not JSON, so nothing is compared.
     None,
-    /// The other side has nothing at this place.
+    /// The other result has no value at this position.
     Lacks,
     Has(&'a Value),
 }
 
-/// Pretty-prints JSON, and marks each line that differs from the other side.
+/// Pretty-prints JSON into `lines`, marking each line that differs from `other`.
 fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut Vec<String>) {
     let indent = "  ".repeat(depth);
     let mut line = |differs: bool, text: String| {
@@ -419,7 +419,7 @@ fn pretty(value: &Value, other: Other<'_>, name: &str, depth: usize, lines: &mut
         Value::Array(elements) if !elements.is_empty() => {
             line(differs(&Value::is_array), format!("{name}["));
             for element in elements {
-                // Elements of lists are compared wherever they stand in the other list.
+                // Array elements are matched by value, regardless of position.
                 let theirs = match other {
                     Other::None => Other::None,
                     Other::Has(Value::Array(theirs)) if theirs.contains(element) => {

@@ -1,8 +1,8 @@
-//! `kinfold reconciler failures`: lists the stored items that a module cannot fold or read.
+//! `kinfold reconciler failures`: lists the stored items that a module cannot merge or read.
 //!
-//! Promises: the command examines the stored items, so it also finds those that no client has read
-//! since the module changed, whichever node it asks; nothing is changed. The exit code is 0 only
-//! when there are none.
+//! Guarantees: the command scans stored items, so through any node it also finds items that have
+//! not been read since the module changed. Nothing is modified. The exit code is 0 only if no item
+//! fails.
 
 use clap::Args;
 use kinfold_client::path::segment;
@@ -25,16 +25,16 @@ Examples:
 
 Exit codes: 0 there are none, 7 there are some.";
 
-/// How many items of each table are tried: the most that a node tries at once.
+/// Number of items tested per table. This is the maximum that a node allows in one dry run.
 const MAX_TRIED: u64 = 100_000;
-/// How many failing items of each table are listed.
+/// Maximum number of failing items listed per table.
 const MAX_LISTED: u64 = 1_000;
 
 #[derive(Args, Debug)]
 pub struct FailuresArgs {
-    /// The module's name
+    /// Name of the module
     name: String,
-    /// Only this table's items [default: those of all tables that fold with it]
+    /// Check only this table [default: all tables that use the module]
     #[arg(long)]
     table: Option<String>,
 }
@@ -88,7 +88,7 @@ pub async fn run(common: &Common, args: FailuresArgs) -> Result<(), CliError> {
     Err(CliError::Fails { name: args.name, failed, tried })
 }
 
-/// Tries the table's version of the module on its items.
+/// Dry-runs the module version that `table` uses against the table's items.
 async fn look(client: &Client, known: &Value, table: &str) -> Result<Value, CliError> {
     let of_table = format!("/v1/tables/{}", segment(table.as_bytes()));
     let definition: Value = expect_success(client.get(&of_table).await?)?.json()?;
@@ -108,7 +108,7 @@ async fn look(client: &Client, known: &Value, table: &str) -> Result<Value, CliE
     dry_run::follow(client, request).await
 }
 
-/// A failing item, with the reason.
+/// Builds the output entry for a failing item, including the reason.
 fn failure(table: &str, example: &Value) -> Value {
     let item = dry_run::name_of(example);
     let why = match &example["candidate"]["reason"] {

@@ -1,4 +1,4 @@
-//! `kinfold reconciler list`: lists the modules, and the tables that fold with them.
+//! `kinfold reconciler list`: lists the modules and the tables that use them.
 
 use serde_json::Value;
 
@@ -32,7 +32,7 @@ pub async fn run(common: &Common) -> Result<(), CliError> {
     output.table(&["reconciler", "kind", "current", "versions", "laws", "here", "tables"], rows)
 }
 
-/// How the module does on the node that answers, in a few words.
+/// Summarizes a module's health on the responding node.
 fn health(health: &Value) -> String {
     if health["quarantined_since"].is_string() {
         return "QUARANTINED".to_owned();
@@ -42,8 +42,7 @@ fn health(health: &Value) -> String {
     if regressed > 0 {
         return format!("REFUSES {regressed} items");
     }
-    // Refusals do not count as failures: a module is meant to refuse values that no version of it
-    // accepts.
+    // Rejections are not failures: a module is supposed to reject invalid values.
     match count("failures").saturating_sub(count("refusals")) {
         0 => "ok".to_owned(),
         failures => format!("{failures} failures"),

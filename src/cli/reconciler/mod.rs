@@ -1,7 +1,7 @@
-//! `kinfold reconciler`: the commands for the modules that fold siblings, one in each file.
+//! `kinfold reconciler`: commands that manage the WASM modules that merge siblings.
 //!
-//! Each command consists of its arguments and a `run` function. Texts about modules that several
-//! commands show are made here, so that they are the same everywhere.
+//! Each submodule has one command's arguments and its `run` function. This module has the
+//! formatting helpers that they share.
 
 use clap::Subcommand;
 use kinfold_client::path::segment;
@@ -31,40 +31,40 @@ pub use dry_run::expect_changed;
 pub use new::NewError;
 pub use rollback::PATIENCE_MS;
 
-/// How many hex digits of a digest are shown: enough to distinguish the versions of a module.
+/// Number of hex digits shown of a digest. Enough to distinguish the versions of a module.
 const SHORT_DIGEST_CHARS: usize = 12;
 
 #[derive(Subcommand, Debug)]
 pub enum ReconcilerCommand {
-    /// Make a crate with a merge to begin with
+    /// Create a new module crate from a template
     #[command(after_help = new::EXAMPLES)]
     New(new::NewArgs),
-    /// Build a crate into a module
+    /// Compile a crate into a module
     Build(build::BuildArgs),
     /// Upload a module
     #[command(after_help = push::EXAMPLES)]
     Push(push::PushArgs),
-    /// Try a module on what a table stores, and change nothing
+    /// Test a module against a table's stored items without changing anything
     #[command(after_help = dry_run::EXAMPLES)]
     DryRun(dry_run::DryRunArgs),
-    /// List the modules
+    /// List modules
     List,
-    /// Show a module, its versions, and how it fares
+    /// Show a module's versions, history and health
     Show(show::ShowArgs),
-    /// List the stored items that a module cannot fold or read
+    /// List the stored items that a module cannot merge or read
     #[command(after_help = failures::EXAMPLES)]
     Failures(failures::FailuresArgs),
-    /// Make an earlier version of a module current again
+    /// Roll a module back to an earlier version
     #[command(after_help = rollback::EXAMPLES)]
     Rollback(rollback::RollbackArgs),
-    /// Forget a module that no table names
+    /// Delete a module that no table uses
     Delete(delete::DeleteArgs),
-    /// Search for siblings that a module folds wrong, without a server
+    /// Test a module locally for violations of the merge laws
     Check(CheckArgs),
-    /// Fold a stored item's versions on this machine
+    /// Merge a stored item's siblings locally, for debugging
     #[command(after_help = replay::EXAMPLES)]
     Replay(replay::ReplayArgs),
-    /// Play clusters that fold with a module while the network between them fails
+    /// Check that a module converges in simulated clusters with network faults
     Simulate(simulate::SimulateArgs),
 }
 
@@ -85,25 +85,25 @@ pub async fn run(common: &Common, command: ReconcilerCommand) -> Result<(), CliE
     }
 }
 
-/// The path of a module.
+/// Returns the HTTP path of a reconciler.
 fn path(name: &str) -> String {
     format!("/v1/reconcilers/{}", segment(name.as_bytes()))
 }
 
-/// The beginning of a digest, for people.
+/// Abbreviates a module digest for display.
 fn short_digest(digest: &Value) -> String {
     let text = cell(digest);
     let hex = text.strip_prefix("sha256:").unwrap_or(&text);
     hex.chars().take(SHORT_DIGEST_CHARS).collect()
 }
 
-/// The kind of a module, in a few words.
+/// Formats a module's kind, noting whether it is for strict tables only.
 fn kind(module: &Value) -> String {
     let only = if module["strict_only"] == true { ", strict" } else { "" };
     cell(&module["kind"]) + only
 }
 
-/// The result of the law check, in a few words.
+/// Summarizes the result of a module's law check in one phrase.
 fn laws(laws: &Value) -> String {
     match (&laws["verdict"], &laws["law"], &laws["cases"]) {
         (_, Value::String(law), _) => format!("UNLAWFUL: not {law}"),

@@ -1,7 +1,7 @@
-//! `kinfold reconciler new`: makes a crate to begin with.
+//! `kinfold reconciler new`: creates a module crate from a template.
 //!
-//! Promises: the crate compiles, is lawful and has a test for that, with only cargo and its
-//! registry; it appears whole or not at all, and no existing file is overwritten.
+//! Guarantees: the crate compiles with just cargo and its registry, satisfies the merge laws, and
+//! has a test for them. It is created atomically, and no existing file is overwritten.
 
 use std::fs;
 use std::io;
@@ -24,9 +24,9 @@ Examples:
   kinfold reconciler new tally --data-type --path merges/tally
   kinfold reconciler new purse --strict";
 
-/// A longer name would be a sentence.
+/// Maximum length of a module crate's name.
 const MAX_NAME_CHARS: usize = 64;
-/// Names that are reserved by cargo, tables or the crate's own dependencies.
+/// Crate names that conflict with cargo, with table settings, or with the template's dependencies.
 const TAKEN: &[&str] = &[
     "alloc",
     "core",
@@ -44,7 +44,7 @@ const TAKEN: &[&str] = &[
     "test",
     "wit-bindgen",
 ];
-/// Names that a Rust crate may not have: the keywords without capital letters.
+/// Lowercase Rust keywords, which cannot be crate names.
 const KEYWORDS: &[&str] = &[
     "abstract", "as", "async", "await", "become", "box", "break", "const", "continue", "crate",
     "do", "dyn", "else", "enum", "extern", "false", "final", "fn", "for", "gen", "if", "impl",
@@ -53,23 +53,23 @@ const KEYWORDS: &[&str] = &[
     "unsafe", "unsized", "use", "virtual", "where", "while", "yield",
 ];
 
-/// Makes a crate with a merge to begin with
+/// Create a new module crate from a template
 #[derive(Args, Debug)]
 pub struct NewArgs {
-    /// What the crate and the module are called, like wish-list
+    /// Name of the crate and module, such as shopping-list
     name: String,
-    /// Begin with a data type, whose clients send operations, instead of a merge
+    /// Use the CRDT template, whose clients send operations, instead of the merge template
     #[arg(long)]
     data_type: bool,
-    /// Begin with a data type for strict tables, which can refuse an operation: "not below zero"
+    /// Use the template for strict tables, which can reject operations to enforce an invariant
     #[arg(long, conflicts_with = "data_type")]
     strict: bool,
-    /// Where to make it [default: a folder of that name, here]
+    /// Directory to create [default: ./NAME]
     #[arg(long, value_name = "DIR")]
     path: Option<PathBuf>,
 }
 
-/// Why the crate could not be made.
+/// An error from creating a module crate.
 #[derive(Debug, thiserror::Error)]
 pub enum NewError {
     #[error("{name:?} cannot name a crate: {reason}; try {suggestion:?}")]
@@ -122,7 +122,7 @@ pub fn run(common: &Common, args: NewArgs) -> Result<(), CliError> {
     ))
 }
 
-/// Checks that cargo, Rust and tables all accept the name.
+/// Checks that `name` is valid both as a crate name and as a reconciler name.
 fn check_name(name: &str) -> Result<(), NewError> {
     match fault(name) {
         None => Ok(()),
@@ -132,7 +132,7 @@ fn check_name(name: &str) -> Result<(), NewError> {
     }
 }
 
-/// What is wrong with a name, if anything.
+/// Returns the reason why `name` is invalid, or `None` if it is valid.
 fn fault(name: &str) -> Option<&'static str> {
     Some(if name.is_empty() {
         "it is empty"
@@ -156,7 +156,7 @@ fn fault(name: &str) -> Option<&'static str> {
     })
 }
 
-/// A valid name that is similar to this one.
+/// Suggests a valid crate name similar to `name`.
 fn suggestion(name: &str) -> String {
     let words: Vec<String> = name
         .split(|c: char| !c.is_ascii_alphanumeric())
@@ -175,7 +175,8 @@ fn suggestion(name: &str) -> String {
     format!("my-{tried}")
 }
 
-/// What a table says that is made for such a module.
+/// Returns the `kinfold table set` flag that a table needs for this kind of module, or an empty
+/// string.
 fn consistency(kind: ModuleKind) -> &'static str {
     match kind {
         ModuleKind::StrictType => " --consistency strict",
@@ -183,7 +184,7 @@ fn consistency(kind: ModuleKind) -> &'static str {
     }
 }
 
-/// All files of the crate: the path of each in it, and its text.
+/// Returns the relative path and contents of every file in the new crate.
 fn files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
     let (source, about, attempt) = match kind {
         ModuleKind::StrictType => (
@@ -222,7 +223,7 @@ fn files(name: &str, kind: ModuleKind) -> Vec<(String, String)> {
     own.into_iter().chain(vendored).collect()
 }
 
-/// Writes the files to a folder beside `folder`, and renames that when all are written.
+/// Writes the files to a temporary directory next to `dir`, then renames it into place.
 fn make(folder: &Path, files: &[(String, String)]) -> Result<(), NewError> {
     let at = |path: &Path| {
         let path = path.to_owned();
@@ -247,8 +248,8 @@ fn make(folder: &Path, files: &[(String, String)]) -> Result<(), NewError> {
         }
         fs::write(&path, text).map_err(at(&path))?;
     }
-    // This replaces only an empty folder: if another process has made the crate meanwhile, that one
-    // stays.
+    // `rename` only replaces an empty directory, so a crate that another process created meanwhile
+    // is preserved.
     fs::rename(&whole, folder).map_err(|source| match source.kind() {
         io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::AlreadyExists => exists(),
         _ => at(folder)(source),
@@ -312,7 +313,6 @@ mod tests {
         assert!(matches!(make(&file, &files), Err(NewError::Exists { .. })));
     }
 
-    /// Every placeholder of a template is replaced.
     #[test]
     fn no_placeholder_stays() {
         let kinds = [ModuleKind::Reconciler, ModuleKind::DataType, ModuleKind::StrictType];

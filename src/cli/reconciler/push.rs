@@ -1,4 +1,5 @@
-//! `kinfold reconciler push`: uploads a module, and shows the counterexample if it breaks a law.
+//! `kinfold reconciler push`: uploads a module, and prints the counterexample if it violates a
+//! merge law.
 
 use std::path::{Path, PathBuf};
 
@@ -22,24 +23,25 @@ Examples:
   kinfold reconciler push my_merge.wasm --name my-merge
   kinfold table set wishes --reconciler my-merge";
 
-/// How long an upload may take, in milliseconds: the node checks the laws before it answers, which
-/// takes seconds, and many of them on a busy machine.
+/// Timeout for an upload, in milliseconds. The node runs the law check before responding, which can
+/// take many seconds on a busy machine.
 const PATIENCE_MS: u64 = 180_000;
-/// How long other nodes may take to compile the module, in milliseconds: the longest time that a
+/// Time that the other nodes get to compile the module, in milliseconds. This is the maximum that a
 /// node accepts.
 const TIMEOUT_MS: &str = "60000";
 
 #[derive(Args, Debug)]
 pub struct PushArgs {
-    /// The module: a WebAssembly component, or a core module that carries its type
+    /// Module file: a WebAssembly component, or a core module with embedded type information
     file: PathBuf,
-    /// What tables will call it [default: the file's name]
+    /// Name that tables use to refer to the module [default: the file name]
     #[arg(long)]
     name: Option<String>,
-    /// Take it even if it breaks a law; it is then never folded eagerly
+    /// Accept the module even if it violates a merge law; it is then never used for eager merges
     #[arg(long)]
     accept_unlawful: bool,
-    /// The reconciler's name once more, if clients may get something else of stored items, or fail
+    /// Repeat the reconciler's name to confirm a change that may alter or break reads of stored
+    /// items
     #[arg(long, value_name = "NAME")]
     confirm: Option<String>,
 }
@@ -77,7 +79,7 @@ pub async fn run(common: &Common, args: PushArgs) -> Result<(), CliError> {
     ))
 }
 
-/// The name for a file: `target/my_merge.wasm` becomes `my-merge`, like its crate.
+/// Derives a module name from its file name: `target/my_merge.wasm` becomes `my-merge`.
 fn name_from(file: &Path) -> Result<String, CliError> {
     file.file_stem()
         .and_then(|stem| stem.to_str())
@@ -85,14 +87,14 @@ fn name_from(file: &Path) -> Result<String, CliError> {
         .ok_or_else(|| CliError::Usage("the file's name is no name: give one with --name".into()))
 }
 
-/// Prints a counterexample, which is too long for the single line of an error, and which the
-/// module's author needs.
+/// Prints the counterexample, which does not fit in a one-line error, and returns the error to exit
+/// with.
 fn unlawful(output: &Output, reply: &Reply, name: &str, file: &Path) -> Result<CliError, CliError> {
     let problem: Value = reply.json()?;
     if output.json {
         output.json(&problem)?;
     } else {
-        // The node does not know the file's name on this machine.
+        // The node does not know the local file name, so its message has a placeholder.
         let command = format!("check {}", file.display());
         output.line(&cell(&problem["detail"]).replacen("check FILE", &command, 1))?;
     }

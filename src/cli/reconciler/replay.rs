@@ -1,8 +1,8 @@
-//! `kinfold reconciler replay`: folds the versions of a stored item on this machine.
+//! `kinfold reconciler replay`: merges the siblings of a stored item locally.
 //!
-//! Promises: the module runs here in the same way as on nodes, and the cluster is only read; the
-//! command shows what the module prints and why it panics; it also folds the same versions in every
-//! order and grouping. The exit code is 0 only when all of these give one result.
+//! Guarantees: the module runs exactly as it does on a node, and the cluster is only read. The
+//! module's debug output and panic messages are printed. The siblings are also merged in every
+//! order and grouping, and the exit code is 0 only if all results agree.
 
 use std::ffi::OsString;
 use std::fs;
@@ -33,18 +33,18 @@ Examples:
 
 #[derive(Args, Debug)]
 pub struct ReplayArgs {
-    /// The module: a WebAssembly component, or a core module that carries its type
+    /// Module file: a WebAssembly component, or a core module with embedded type information
     file: PathBuf,
     #[arg(required_unless_present = "from", requires = "key")]
     table: Option<String>,
-    /// The partition key: any bytes
+    /// Partition key (arbitrary bytes)
     key: Option<OsString>,
-    /// The sort key, in tables that have them
+    /// Sort key, if the table has sort keys
     sort_key: Option<OsString>,
-    /// Take the versions from this file instead; - reads standard input
+    /// Read the siblings from this file instead of the cluster; - reads standard input
     #[arg(long, value_name = "FILE", conflicts_with = "table")]
     from: Option<PathBuf>,
-    /// Leave the versions in this folder, a file each, for `check --samples`
+    /// Save each sibling as a file in this directory, for `check --samples`
     #[arg(long, value_name = "DIR")]
     save: Option<PathBuf>,
 }
@@ -74,7 +74,7 @@ pub async fn run(common: &Common, args: ReplayArgs) -> Result<(), CliError> {
     replayed.verdict(&args.file)
 }
 
-/// The versions, in the form of a GET.
+/// Returns the siblings JSON, from the `--from` file or from the cluster.
 async fn versions(common: &Common, args: &ReplayArgs) -> Result<Value, CliError> {
     if let Some(file) = &args.from {
         let bytes = item::read_input((file.as_os_str() != "-").then_some(file))?;
@@ -90,7 +90,7 @@ async fn versions(common: &Common, args: &ReplayArgs) -> Result<Value, CliError>
     Ok(expect_success(common.client()?.send(request).await?)?.json()?)
 }
 
-/// Reads a version, if it has the right form.
+/// Parses a sibling from its JSON form. Returns `None` if it is malformed.
 fn sibling(told: &Value) -> Option<Sibling> {
     let value = match &told["value"] {
         Value::Null => None,
@@ -112,7 +112,7 @@ fn sibling(told: &Value) -> Option<Sibling> {
     })
 }
 
-/// Writes each value to a file, named by its place.
+/// Writes each sibling's value to a numbered file, skipping tombstones.
 fn save(folder: &Path, siblings: &[Sibling]) -> Result<(), CliError> {
     let at = |path: &Path| {
         let path = path.to_owned();
@@ -127,14 +127,13 @@ fn save(folder: &Path, siblings: &[Sibling]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// The result of a replay.
+/// The result of merging an item's siblings locally.
 struct Replayed {
-    /// The value that clients get; none if it is deleted; an error with the reason if there is no
-    /// result.
+    /// The merged value, `None` if the result is a deletion, or the reason why the merge failed.
     result: Result<Option<Vec<u8>>, String>,
     fuel: u64,
     printed: String,
-    /// Whether every order and grouping gives the same result.
+    /// Whether every order and grouping of the siblings gives the same result.
     verdict: Verdict,
 }
 

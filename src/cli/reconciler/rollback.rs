@@ -1,5 +1,4 @@
-//! `kinfold reconciler rollback`: makes an earlier version of a module current again, and shows the
-//! old and the new one.
+//! `kinfold reconciler rollback`: reactivates an earlier version of a module.
 
 use clap::Args;
 use kinfold_client::Request;
@@ -20,17 +19,17 @@ Examples:
   kinfold reconciler rollback my-merge 7692c3ad3540   back to this one
   kinfold reconciler show my-merge                    the versions there are";
 
-/// How long a rollback may take, in milliseconds: the node tries the version on stored items first,
-/// which takes seconds, and many of them on a busy machine.
+/// Timeout for changing the module version of tables, in milliseconds. The node first dry-runs the
+/// version on stored items, which can take many seconds on a busy machine.
 pub const PATIENCE_MS: u64 = 60_000;
 
 #[derive(Args, Debug)]
 pub struct RollbackArgs {
-    /// The module's name
+    /// Name of the module
     name: String,
-    /// The version: the beginning of its digest [default: the one before]
+    /// Digest prefix of the target version [default: the previous version]
     digest: Option<String>,
-    /// Its name once more, if clients may get something else of stored items, or fail
+    /// Repeat the module's name to confirm a change that may alter or break reads of stored items
     #[arg(long, value_name = "NAME")]
     confirm: Option<String>,
 }
@@ -60,7 +59,7 @@ pub async fn run(common: &Common, args: RollbackArgs) -> Result<(), CliError> {
     output.line(&said(name, &answer))
 }
 
-/// The only digest that begins with this text.
+/// Returns the digest that starts with `prefix`. Fails unless exactly one matches.
 fn the_one<'a>(digests: &'a [String], wanted: &str, name: &str) -> Result<&'a str, CliError> {
     let hex = |digest: &'a String| digest.strip_prefix("sha256:").unwrap_or(digest);
     let wanted = wanted.strip_prefix("sha256:").unwrap_or(wanted);
@@ -79,7 +78,7 @@ fn the_one<'a>(digests: &'a [String], wanted: &str, name: &str) -> Result<&'a st
     }
 }
 
-/// The line about the rollback.
+/// Formats a one-line summary of a rollback and the tables it affects.
 fn said(name: &str, answer: &Value) -> String {
     let rolled = &answer["rolled_back"];
     if rolled["changed"] != true {

@@ -1,5 +1,5 @@
-//! `kinfold reconciler show`: shows a module, its versions, its history, and how it does on the
-//! node that answers.
+//! `kinfold reconciler show`: shows a module's versions, its history, and its health on the
+//! responding node.
 
 use clap::Args;
 use serde_json::Value;
@@ -11,11 +11,11 @@ use super::{kind, laws, path, short_digest};
 
 #[derive(Args, Debug)]
 pub struct ShowArgs {
-    /// The module's name
+    /// Name of the module
     name: String,
 }
 
-/// How many of the last changes are shown; `--json` has all.
+/// Number of recent history entries to print. `--json` includes all of them.
 const SHOWN_CHANGES: usize = 10;
 
 pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
@@ -52,7 +52,7 @@ pub async fn run(common: &Common, args: ShowArgs) -> Result<(), CliError> {
     output.table(&["when", "on", "what", "version"], changes)
 }
 
-/// A time to the second, without the `T` and the `Z`.
+/// Formats an RFC 3339 timestamp as `YYYY-MM-DD hh:mm:ss`.
 fn when(time: &Value) -> String {
     match time.as_str().and_then(|text| text.split_once('T')) {
         Some((day, time)) => {
@@ -63,7 +63,7 @@ fn when(time: &Value) -> String {
     }
 }
 
-/// The lines above the tables.
+/// Returns the summary printed above the version table: usage, current version and health.
 fn summary(answer: &Value) -> Vec<String> {
     let tables: Vec<String> = output::list(answer, "tables").iter().map(cell).collect();
     let used = match tables.is_empty() {

@@ -1,9 +1,9 @@
-//! `kinfold reconciler simulate`: simulates clusters that fold with a module under faults, and
-//! checks whether their replicas end up with the same values.
+//! `kinfold reconciler simulate`: runs a module in simulated clusters with injected faults, and
+//! checks that the replicas converge.
 //!
-//! Promises: the exit code is 0 only if everything converged and the module folded something; if an
-//! item does not converge, the command shows the writes that matter, how they met, the two
-//! resulting values, and the command that repeats the run.
+//! Guarantees: the exit code is 0 only if all items converged and the module merged at least one
+//! conflict. On divergence, the command prints the relevant writes, the order in which they were
+//! merged, the two results, and the command that reproduces the run.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal, Write};
@@ -26,10 +26,10 @@ use crate::simulation::trial::module::{Untried, subject};
 use crate::simulation::trial::tell::{Story, story};
 use crate::simulation::trial::{ClusterPlan, FAULTS, Played, Subject, play, shrink};
 
-/// Random seeds are below this, so that they are easy to type.
+/// Exclusive upper bound for random seeds, which keeps them easy to type.
 const RANDOM_SEEDS: u64 = 1 << 32;
 const MS_PER_MINUTE: f64 = 60_000.0;
-/// The longest trial, in simulated minutes: a week.
+/// Maximum value of `--minutes`: one week of simulated time.
 const MAX_MINUTES: f64 = 10_080.0;
 
 pub const EXAMPLES: &str = "\
@@ -43,30 +43,29 @@ Examples:
   kinfold reconciler simulate my_merge.wasm --samples carts/ --minutes 60
   kinfold reconciler simulate my_merge.wasm --seed 7 --faults partition --trace";
 
-/// Plays clusters that fold with a module while the network between them fails
+/// Check that a module converges in simulated clusters with network faults
 #[derive(Args, Debug)]
 #[command(after_help = EXAMPLES)]
 pub struct SimulateArgs {
-    /// The module: a WebAssembly component, or a core module that carries its type
+    /// Module file: a WebAssembly component, or a core module with embedded type information
     file: PathBuf,
-    /// Play the run of this seed
+    /// Random seed, to reproduce an earlier run
     #[arg(long)]
     seed: Option<u64>,
-    /// How many simulated minutes of writes under faults
+    /// Simulated minutes of writes under faults
     #[arg(long, default_value_t = 2.0)]
     minutes: f64,
-    /// How many nodes each cluster has
+    /// Number of nodes per cluster
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(1..=9))]
     nodes: u64,
-    /// Write the files of this folder, one value (or operation) in each, instead
-    /// of the module's own samples
+    /// Write the files in this directory (one value or operation each) instead of the module's own
+    /// samples
     #[arg(long, visible_alias = "operations", value_name = "DIR")]
     samples: Option<PathBuf>,
-    /// Which faults there are, instead of what the seed says: names separated by
-    /// commas, or none
+    /// Comma-separated faults to inject, or none [default: chosen by the seed]
     #[arg(long, value_parser = faults)]
     faults: Option<FaultSet>,
-    /// Tell everything that happened to the item that fails
+    /// Print the full event trace of the diverging item
     #[arg(long)]
     trace: bool,
 }
@@ -85,7 +84,7 @@ fn faults(text: &str) -> Result<FaultSet, String> {
     }
 }
 
-/// Why a module could not be tried.
+/// An error from simulating a module.
 #[derive(Debug, thiserror::Error)]
 pub enum TrialError {
     #[error("{}: {source}", file.display())]
@@ -94,14 +93,14 @@ pub enum TrialError {
     Samples(#[from] SamplesError),
     #[error(transparent)]
     Sandbox(#[from] SandboxError),
-    /// The replicas have different values, which have been shown.
+    /// The replicas diverged. Their values have already been printed.
     #[error("{module} does not converge; play it again: {command}")]
     Diverges { module: String, command: String },
     #[error("{module} decided none of the conflicts: {advice}")]
     Undecided { module: String, advice: &'static str },
 }
 
-/// The results of all clusters together.
+/// Statistics summed over all simulated clusters.
 #[derive(Default)]
 struct Total {
     clusters: u64,
@@ -114,7 +113,7 @@ struct Total {
 }
 
 impl Total {
-    /// Adds the results of one more cluster.
+    /// Adds one simulated cluster's results to the totals.
     fn add(&mut self, played: &Played) {
         self.clusters += 1;
         self.figures.join(&played.figures);
@@ -128,7 +127,7 @@ impl Total {
     }
 }
 
-/// Runs the simulation on this thread, which has nothing else to do.
+/// Runs the simulation, blocking the current thread.
 pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     let output = common.output();
     if !(0.0..=MAX_MINUTES).contains(&args.minutes) {
@@ -145,8 +144,8 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     let seed = args.seed.unwrap_or_else(|| Dice::from_system().next_u64() % RANDOM_SEEDS);
     let sandbox = Sandbox::new(SandboxLimits::default(), None).map_err(TrialError::from)?;
     let sandbox = Arc::new(sandbox);
-    // The samples do not depend on the seed, so that the run of a later cluster can be repeated
-    // with that cluster's own seed.
+    // Generate samples from a fixed seed, so that any cluster's run can be reproduced from that
+    // cluster's seed alone.
     let subject = subject(&sandbox, &bytes, given, 0)
         .map_err(|source| TrialError::Untried { file: args.file.clone(), source })?;
     let lasts_ms = (args.minutes * MS_PER_MINUTE).round() as u64;
@@ -161,7 +160,8 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
             progress(&total, plans.len());
         }
         if played.trouble.is_some() {
-            // A run with a given seed and given faults is shown as it is: it was shortened before.
+            // An explicit seed and fault list reproduce an already shrunk run, so do not shrink
+            // again.
             let is_named = args.seed.is_some() && args.faults.is_some();
             let (plan, played) = if is_named {
                 (plan, played)
@@ -185,22 +185,22 @@ pub fn run(common: &Common, args: &SimulateArgs) -> Result<(), CliError> {
     converges(&output, args, &subject, seed, &total, sandbox.limits().fuel)
 }
 
-/// Shows people the progress, on a line that is overwritten.
+/// Updates the progress line on stderr.
 fn progress(total: &Total, of: usize) {
     eprint!(
         "\r{} of {of} clusters, {} writes, {} conflicts folded\x1b[K\r",
         total.clusters, total.acknowledged, total.figures.folds
     );
-    // An error here is ignored, since progress is not essential.
+    // Ignore errors, because progress output is optional.
     drop(std::io::stderr().flush());
 }
 
-/// The command that repeats this run.
+/// Returns the command line that reproduces this run.
 fn command(args: &SimulateArgs, plan: &ClusterPlan) -> String {
     let samples = args.samples.as_ref();
     let samples =
         samples.map_or_else(String::new, |folder| format!(" --samples {}", folder.display()));
-    // This many decimals are precise to the millisecond.
+    // Five decimal places of a minute preserve millisecond precision.
     let minutes = format!("{:.5}", plan.lasts_ms as f64 / MS_PER_MINUTE);
     format!(
         "kinfold reconciler simulate {}{samples} --seed {} --nodes {} --minutes {} --faults {}",
@@ -287,7 +287,7 @@ fn diverges(
     Ok(TrialError::Diverges { module, command }.into())
 }
 
-/// What became of the conflicts, for people.
+/// Formats the numbers of merged, unresolved and rejected conflicts.
 fn conflicts(folds: &Figures) -> String {
     let mut conflicts =
         format!("{} folded, of up to {} versions", folds.folds, folds.most_siblings);
@@ -300,7 +300,7 @@ fn conflicts(folds: &Figures) -> String {
     conflicts
 }
 
-/// How many faults of each kind there were, for people.
+/// Formats the number of injected faults of each kind.
 fn struck(faults: &BTreeMap<FaultKind, u64>) -> String {
     let faults: Vec<String> =
         faults.iter().map(|(kind, count)| format!("{} {count}", kind.name())).collect();

@@ -1,31 +1,31 @@
-//! Finds the compiler that builds guests on this machine.
+//! Locates a Rust toolchain that can compile WASM modules.
 //!
-//! Promises: it is rustup's WebAssembly target if that is installed, else the tool chain that
-//! `scripts/install-wasm-toolchain.sh` unpacks, else an error with the commands that install
-//! either. Nothing is installed, and only the environment and files are read.
+//! Guarantees: uses rustup's WebAssembly target if it is installed, and otherwise the toolchain
+//! that `scripts/install-wasm-toolchain.sh` unpacks. If there is neither, the error gives the
+//! install commands. Nothing is installed or modified.
 
 use std::env;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// The target of guests: it has no system interface, so there is nothing to import.
+/// The compilation target for modules. It has no system interface, so modules need no imports.
 pub const TARGET: &str = "wasm32-unknown-unknown";
-/// The variable with the folder of an unpacked tool chain.
+/// Environment variable that points to a standalone WASM toolchain.
 const PREFIX_VARIABLE: &str = "KINFOLD_WASM_TOOLCHAIN";
 
-/// How cargo is run to build a guest.
+/// The cargo binary, environment and arguments for building a module.
 #[derive(Debug)]
 pub struct Toolchain {
     pub cargo: PathBuf,
     pub cargo_home: PathBuf,
-    /// Where the compiler has the sources of the standard library.
+    /// The compiler's sysroot, which contains the standard library sources.
     pub sysroot: PathBuf,
     pub environment: Vec<(String, PathBuf)>,
     pub arguments: Vec<String>,
 }
 
-/// Why guests cannot be built here.
+/// An error from locating the WASM toolchain.
 #[derive(Debug, thiserror::Error)]
 pub enum ToolchainError {
     #[error(
@@ -41,7 +41,7 @@ pub enum ToolchainError {
     NotAToolchain { path: PathBuf },
 }
 
-/// The tool chain for the crate in `dir`, by its rust-toolchain.toml if it has one.
+/// Finds the toolchain for the crate in `dir`, honouring its rust-toolchain.toml.
 pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
     let sysroot = ask(dir, "rustc", &["--print", "sysroot"])
         .ok_or(ToolchainError::NoRust { program: "rustc" })?;
@@ -77,10 +77,11 @@ pub fn find(dir: &Path) -> Result<Toolchain, ToolchainError> {
     unpacked(dir, prefix, cargo_home)
 }
 
-/// The unpacked compiler, the ordinary cargo, and a standard library that is built from source:
-/// Debian has none for this target.
+/// Configures the standalone rustc with the regular cargo. The standard library is built from
+/// source, because Debian does not ship it for this target.
 fn unpacked(dir: &Path, prefix: PathBuf, cargo_home: PathBuf) -> Result<Toolchain, ToolchainError> {
-    // rustup's proxy would put the libraries of its own compiler first.
+    // Bypass rustup's proxy, which would put its own compiler's libraries first on the library
+    // path.
     let cargo = ask(dir, "rustup", &["which", "cargo"])
         .map(PathBuf::from)
         .or_else(|| ask(dir, "cargo", &["--version"]).map(|_| PathBuf::from("cargo")))
@@ -118,7 +119,8 @@ fn home() -> PathBuf {
     env::var_os("HOME").map_or_else(|| PathBuf::from("/"), PathBuf::from)
 }
 
-/// The output of a program, on one line; none when the program is missing or fails.
+/// Runs a command and returns its trimmed stdout. Returns `None` if it is missing, fails or prints
+/// nothing.
 fn ask(dir: &Path, program: &str, arguments: &[&str]) -> Option<String> {
     let output = Command::new(program)
         .args(arguments)

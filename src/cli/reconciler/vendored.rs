@@ -1,20 +1,20 @@
-//! This build's copy of the SDK, which `kinfold reconciler new` puts beside a new crate.
+//! The embedded copy of the module SDK, which `kinfold reconciler new` vendors into each new crate.
 //!
-//! Promises: these are all files of `reconcilers/sdk`, `reconcilers/laws` and `wit` (a test
-//! compares them), so that a crate from this binary is built and checked with the same law check as
-//! on this binary's nodes. Their relative paths are the same as here, so that their manifests need
-//! no change.
+//! Guarantees: the copy has all files of `reconcilers/sdk`, `reconcilers/laws` and `wit` (a test
+//! checks this), so a new crate uses the same law check as this binary's nodes. Relative paths are
+//! preserved, so the manifests work unchanged.
 //!
-//! `vendored/` has links to them: what is outside of a crate's folder is not in its package.
+//! `vendored/` contains symlinks to the files, because cargo only packages files inside the crate's
+//! directory.
 
-/// A path under the new crate's `kinfold/`, and the file's text.
+/// A vendored file: its path relative to the new crate's `kinfold/` directory, and its contents.
 pub type VendoredFile = (&'static str, &'static str);
 
 macro_rules! files {
     ($($folder:literal: $($file:literal)*;)*) => {
         &[$(
-            // Cargo would take a folder with a `Cargo.toml` for another crate, and leave it out of
-            // this one's package.
+            // Manifests are linked as `manifest.toml`, because cargo excludes any directory with a
+            // `Cargo.toml` from the package.
             (
                 concat!($folder, "/Cargo.toml"),
                 include_str!(concat!("vendored/", $folder, "/manifest.toml")),
@@ -27,11 +27,11 @@ macro_rules! files {
     };
 }
 
-/// The file that is not under `reconcilers/`.
+/// The WIT interface definition that modules implement.
 pub const CONTRACT: VendoredFile =
     ("wit/reconciler.wit", include_str!("../../../wit/reconciler.wit"));
 
-/// The files of the crates.
+/// The source files and manifests of the SDK and law check crates.
 pub const CRATES: &[VendoredFile] = files! {
     "sdk":
         "src/bindings.rs"
@@ -86,7 +86,7 @@ mod tests {
             let entry = entry.unwrap();
             let name = format!("{name}/{}", entry.file_name().to_str().unwrap());
             if entry.file_name() == "tests" {
-                // These files test the SDK itself, and new crates do not need them.
+                // Skip the SDK's own tests, which new crates do not need.
                 continue;
             }
             if entry.path().is_dir() {
@@ -110,7 +110,8 @@ mod tests {
         assert_eq!(listed, there, "list in `CRATES` what is there");
     }
 
-    /// Outside this repository there is no workspace from which the manifests could inherit.
+    /// Vendored crates are built outside this repository, where there is no workspace to inherit
+    /// from.
     #[test]
     fn the_manifests_are_complete_in_themselves() {
         for (path, text) in CRATES.iter().filter(|(path, _)| path.ends_with("Cargo.toml")) {

@@ -1,9 +1,12 @@
-//! Grants such as `read,write:carts/t1`: which actions a key allows on which items.
+//! Permission grants such as `read,write:carts/t1`, which define the actions that an access key
+//! allows on which items.
 //!
-//! A grant is written `ACTIONS:TABLES` or `ACTIONS:TABLES/PREFIX`. TABLES is the name of a table,
-//! the beginning of names followed by `*`, or `*`; PREFIX is the beginning of partition keys, by
-//! the byte, percent-encoded as in paths. Promises: each text has one meaning, and each grant is
-//! shown in one way; what [`Grant::covers`] says of two grants holds for every action and item.
+//! The syntax is `ACTIONS:TABLES` or `ACTIONS:TABLES/PREFIX`. TABLES is a table name, a name prefix
+//! followed by `*`, or `*` alone. PREFIX is a byte prefix of partition keys, percent-encoded as in
+//! URL paths.
+//!
+//! Guarantees: parsing is unambiguous, and each grant has one canonical text form. If one grant
+//! [covers](Grant::covers) another, it allows every request that the other allows.
 
 use std::fmt;
 use std::str::FromStr;
@@ -14,25 +17,25 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, percent_e
 use crate::catalog::table_spec::{self, NAME_RULE};
 use crate::id::MAX_PARTITION_KEY_BYTES;
 
-/// What a client may do.
+/// A category of operation that an access key can be permitted to perform.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Action {
     /// Read items.
     Read,
-    /// Change items.
+    /// Write and delete items.
     Write,
-    /// Make, change and delete tables, and the modules that fold their items.
+    /// Create, alter and drop tables, and manage their merge modules.
     Define,
-    /// Have nodes leave or removed.
+    /// Decommission or remove nodes.
     Operate,
-    /// Read definitions, the cluster's status, and metrics.
+    /// Read definitions, cluster status and metrics.
     Observe,
-    /// Make, change and revoke keys.
+    /// Create, update and revoke access keys.
     Grant,
 }
 
 impl Action {
-    /// Every action, in the order in which grants list them.
+    /// All actions, in the order in which a formatted grant lists them.
     pub const ALL: [Action; 6] = [
         Action::Read,
         Action::Write,
@@ -42,7 +45,7 @@ impl Action {
         Action::Grant,
     ];
 
-    /// Its name in grants.
+    /// Returns the action's name in the grant syntax.
     pub fn as_str(self) -> &'static str {
         match self {
             Action::Read => "read",
@@ -58,7 +61,7 @@ impl Action {
         1 << self as u8
     }
 
-    /// Whether a grant may allow it for some partition keys only.
+    /// Returns whether a grant can restrict this action to a partition key prefix.
     fn takes_prefix(self) -> bool {
         matches!(self, Action::Read | Action::Write | Action::Grant)
     }
@@ -70,31 +73,32 @@ impl fmt::Display for Action {
     }
 }
 
-/// What an action concerns.
+/// The resource that an action applies to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Scope<'a> {
-    /// The whole cluster, all its tables included.
+    /// The entire cluster, including all tables.
     Everything,
-    /// A table as a whole.
+    /// An entire table.
     Table(&'a str),
     /// The items of a table with this partition key.
     Items(&'a str, &'a [u8]),
 }
 
-/// Which actions are allowed on which tables, or on which of their items.
+/// A permission: a set of actions allowed on matching tables, optionally restricted to a partition
+/// key prefix.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Grant {
-    /// Bits of [`Action::bit`], at least one.
+    /// Non-empty bit set of [`Action::bit`] values.
     actions: u8,
-    /// The name of a table, or the beginning of names.
+    /// A table name, or a table name prefix if `is_wildcard` is set.
     tables: Arc<str>,
-    /// Whether `tables` is the beginning of names.
+    /// Whether `tables` is a name prefix (written with a trailing `*`).
     is_open: bool,
-    /// The beginning of the partition keys.
+    /// Partition key prefix. An empty prefix matches all items.
     prefix: Arc<[u8]>,
 }
 
-/// Why a text is no grant.
+/// An error from parsing a grant.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum GrantError {
     #[error(
@@ -119,10 +123,11 @@ pub enum GrantError {
     WholeCluster,
 }
 
-/// The characters that a prefix shows unencoded: as in the paths that clients write.
+/// The characters that are percent-encoded when a prefix is formatted, as in the URL paths that
+/// clients send.
 const PLAIN: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_').remove(b'~');
 
-/// Decodes percent-encoded text; none where a `%` has no hex digits after it.
+/// Decodes percent-encoded text. Returns `None` if a `%` is not followed by two hex digits.
 fn decode(text: &str) -> Option<Vec<u8>> {
     let mut after = text.split('%').skip(1);
     let is_whole = |rest: &str| {
@@ -153,7 +158,8 @@ impl FromStr for Grant {
             Some(beginning) => (beginning, true),
             None => (tables, false),
         };
-        // The beginning of a name consists of the same characters, and may be empty or only dots.
+        // A name prefix uses the same characters as a name, but may be empty or consist only of
+        // dots.
         let fits = match is_open {
             true => name.is_empty() || table_spec::is_name(&format!("{name}x")),
             false => table_spec::is_name(name),
@@ -162,7 +168,7 @@ impl FromStr for Grant {
             return Err(GrantError::Tables(tables.to_owned()));
         }
         let bytes = decode(prefix).filter(|bytes| {
-            // `t1*` is refused: `t1` has that meaning already.
+            // Reject a trailing `*`: `t1` is already a prefix match.
             bytes.len() <= MAX_PARTITION_KEY_BYTES && !prefix.ends_with('*')
         });
         let grant = Grant {
@@ -197,7 +203,7 @@ impl fmt::Display for Grant {
 }
 
 impl Grant {
-    /// The grant that allows everything.
+    /// Returns the grant that allows every action on every resource.
     pub fn everything() -> Self {
         Grant {
             actions: Action::ALL.iter().fold(0, |all, one| all | one.bit()),
@@ -211,12 +217,12 @@ impl Grant {
         Action::ALL.into_iter().filter(|action| self.has(*action))
     }
 
-    /// Whether the grant allows this action on anything.
+    /// Returns whether the grant includes `action`, regardless of scope.
     pub fn has(&self, action: Action) -> bool {
         self.actions & action.bit() != 0
     }
 
-    /// Whether the grant concerns this table.
+    /// Returns whether the grant's table pattern matches `table`.
     pub fn is_about(&self, table: &str) -> bool {
         match self.is_open {
             true => table.starts_with(&*self.tables),
@@ -224,7 +230,7 @@ impl Grant {
         }
     }
 
-    /// Whether the grant allows this action here.
+    /// Returns whether the grant allows `action` on `scope`.
     pub fn allows(&self, action: Action, scope: Scope<'_>) -> bool {
         self.has(action)
             && match scope {
@@ -236,12 +242,13 @@ impl Grant {
             }
     }
 
-    /// Whether the grant allows everything that the other one does.
+    /// Returns whether this grant allows everything that `other` allows.
     pub fn covers(&self, other: &Grant) -> bool {
         self.actions & other.actions == other.actions && self.reaches(other)
     }
 
-    /// Whether the grant concerns everything that the other one concerns.
+    /// Returns whether this grant's tables and key prefix include those of `other`, ignoring
+    /// actions.
     fn reaches(&self, other: &Grant) -> bool {
         let tables = match other.is_open {
             true => self.is_open && other.tables.starts_with(&*self.tables),
@@ -250,25 +257,27 @@ impl Grant {
         tables && other.prefix.starts_with(&self.prefix)
     }
 
-    /// Whether the grant allows its holder to make, change or revoke a key with the other grant.
+    /// Returns whether this grant allows creating, updating or revoking an access key that has the
+    /// grant `other`.
     pub fn governs(&self, other: &Grant) -> bool {
         self.has(Action::Grant) && self.reaches(other)
     }
 
-    /// Whether the grant's prefix would also cover longer words: `t1` covers `t10`.
+    /// Returns whether the key prefix ends in a letter or digit, so that it also matches longer
+    /// words: `t1` matches `t10`.
     pub fn ends_within_word(&self) -> bool {
         self.prefix.last().is_some_and(u8::is_ascii_alphanumeric)
     }
 }
 
-/// Whether one of the grants allows this.
+/// Returns whether any of `grants` allows `action` on `scope`.
 pub fn allows(grants: &[Grant], action: Action, scope: Scope<'_>) -> bool {
     grants.iter().any(|grant| grant.allows(action, scope))
 }
 
-/// Returns the first of the `wanted` grants that the holder of the `maker` grants may not give to a
-/// key. Each must lie within a single grant of the maker, and that one or another must allow the
-/// maker to give it.
+/// Checks that the holder of `creator_grants` may delegate the `requested` grants, and returns the
+/// first that it may not. Each requested grant must be covered by a single grant of the creator,
+/// and lie in the scope of one that has the `grant` action.
 pub fn may_give<'g>(maker: &[Grant], wanted: &'g [Grant]) -> Result<(), &'g Grant> {
     let may = |grant: &Grant| {
         maker.iter().any(|one| one.covers(grant)) && maker.iter().any(|one| one.governs(grant))
@@ -352,7 +361,7 @@ mod tests {
             ("read:carts*", true),
             ("read:carts/t1", true),
             ("write:carts", true),
-            // This lies within two grants together, and so in neither.
+            // Covered only by the union of two grants, which is not enough.
             ("read,write:carts", false),
             ("write:carts2", false),
             ("read:*", false),
@@ -365,7 +374,7 @@ mod tests {
         assert!(may_give(&no_giver, &no_giver).is_err());
     }
 
-    /// Names and prefixes of few letters, so that they often match.
+    /// Generates strings over a two-letter alphabet, so that names and prefixes often match.
     fn letters(range: std::ops::Range<usize>) -> impl Strategy<Value = String> {
         prop::collection::vec(prop::sample::select(vec!['a', 'b']), range)
             .prop_map(|letters| letters.into_iter().collect())
@@ -386,7 +395,8 @@ mod tests {
             prop_assert_eq!(grant.to_string().parse(), Ok(grant));
         }
 
-        /// No key gives more than its own grants, whatever the new key asks for.
+        /// A created key never has more permissions than its creator, whichever grants are
+        /// requested.
         #[test]
         fn nothing_is_given_that_the_giver_lacks(
             maker in prop::collection::vec(any_grant(), 1..4),
@@ -408,7 +418,7 @@ mod tests {
             }
         }
 
-        /// A chain of keys never allows more than the first key does.
+        /// A delegation chain never allows more than its first key does.
         #[test]
         fn covering_goes_on(a in any_grant(), b in any_grant(), c in any_grant()) {
             prop_assert!(a.covers(&a));

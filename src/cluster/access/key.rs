@@ -1,9 +1,10 @@
-//! Access keys: the token that a client sends, and what nodes keep of it.
+//! Access keys: the bearer token that a client sends, and the record that nodes store for it.
 //!
-//! A client sends `kf_ID_SECRET`. Nodes keep the SHA-256 of the secret. The secret has 256 random
-//! bits, so it cannot be guessed, and its hash gives no access. Promises: the secret appears in no
-//! text but [`Token`]'s; comparing two secrets takes the same time wherever they differ; a grant
-//! that this release cannot read allows nothing.
+//! A client sends `kf_ID_SECRET`. Nodes store the SHA-256 hash of the secret. The secret has 256
+//! random bits, so it cannot be guessed, and its hash does not grant access.
+//!
+//! Guarantees: the secret is formatted only by [`Token`]. Secrets are compared in constant time. A
+//! grant that this release cannot parse allows nothing.
 
 use std::fmt;
 use std::str::FromStr;
@@ -20,14 +21,14 @@ use super::limits::Limits;
 use super::signing::Sealed;
 use crate::catalog::Settings;
 
-/// The most grants of one key: nodes go through them at each request.
+/// Maximum number of grants per access key. Nodes scan them on every request.
 pub const MAX_GRANTS: usize = 64;
-/// The longest name of a key, in bytes.
+/// Maximum length of an access key's name, in bytes.
 pub const MAX_KEY_NAME_BYTES: usize = 128;
-/// The beginning of every key, by which people and scanners recognise one.
+/// Prefix of every token, which lets people and secret scanners recognize one.
 const MARK: &str = "kf_";
 
-/// Base32 (RFC 4648) in lower case, without padding. Either case is read.
+/// Lowercase base32 (RFC 4648) without padding. Decoding is case-insensitive.
 pub(super) static BASE32: LazyLock<Encoding> = LazyLock::new(|| {
     let mut specification = Specification::new();
     specification.symbols.push_str("abcdefghijklmnopqrstuvwxyz234567");
@@ -43,7 +44,7 @@ pub(super) fn decode<const N: usize>(text: &str) -> Option<[u8; N]> {
     decoded.then_some(bytes)
 }
 
-/// A key's id, which never changes: 16 characters.
+/// The immutable id of an access key, formatted as 16 base32 characters.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct KeyId(pub [u8; 10]);
 
@@ -59,7 +60,7 @@ impl fmt::Debug for KeyId {
     }
 }
 
-/// The text is no key, or no key's id.
+/// An error from parsing a token or an access key id.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a key is written kf_ID_SECRET, with an ID of 16 characters and a SECRET of 52")]
 pub struct KeyError;
@@ -72,7 +73,7 @@ impl FromStr for KeyId {
     }
 }
 
-/// The part of a key that only its holder knows.
+/// The secret part of an access key, known only to its holder.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secret(pub [u8; 32]);
 
@@ -83,13 +84,13 @@ impl fmt::Debug for Secret {
 }
 
 impl Secret {
-    /// The hash of the secret, which nodes keep.
+    /// Returns the SHA-256 hash that nodes store instead of the secret.
     pub fn hash(&self) -> [u8; 32] {
         Sha256::digest(self.0).into()
     }
 }
 
-/// A key as a client sends it.
+/// An access key's id and secret, as a client sends them.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Token {
     pub id: KeyId,
@@ -97,7 +98,8 @@ pub struct Token {
 }
 
 impl Token {
-    /// The text of the key, which only the client that made it gets, once.
+    /// Formats the token including its secret. It is shown only once, to the client that created
+    /// the key.
     pub fn reveal(&self) -> String {
         format!("{MARK}{}_{}", self.id, BASE32.encode(&self.secret.0))
     }
@@ -113,41 +115,40 @@ impl FromStr for Token {
     }
 }
 
-/// With what a key was made.
+/// The credential that was used to create an access key.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Maker {
-    /// With the cluster's secret.
+    /// The key was created with the cluster secret.
     Secret,
-    /// With another key.
+    /// The key was created with this parent key.
     Key(KeyId),
 }
 
-/// What nodes know of a key.
+/// The stored record of an access key.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Key {
-    /// A name for people. Several keys may have the same name.
+    /// A human-readable name, not necessarily unique.
     pub name: Arc<str>,
-    /// See [`Secret::hash`].
+    /// SHA-256 hash of the key's secret; see [`Secret::hash`].
     pub hash: [u8; 32],
-    /// The grants of the key.
+    /// The key's permissions.
     pub allow: Vec<Grant>,
-    /// When the key expires, by the wall clock; none: never.
+    /// Wall-clock expiry time, or `None` if the key never expires.
     pub expires_us: Option<u64>,
     pub made_by: Maker,
     pub made_us: u64,
-    /// How much its holder may use.
+    /// Rate limits for requests that use this key.
     pub limits: Limits,
-    /// Whether the key was revoked. It stays revoked, even if its other settings were changed at
-    /// the same time.
+    /// Whether the key was revoked. Revocation wins over concurrent changes to other settings.
     pub is_revoked: bool,
-    /// Whether the keys that were made with this one stay valid although it is revoked. That
-    /// concerns keys made until `made_us`, which is the time of the revocation then.
+    /// For a revoked key, whether the keys that it created stay valid. This applies to keys created
+    /// up to `created_at_us`, which then holds the revocation time.
     pub keeps_made: bool,
-    /// The secret with which its holder signs requests of the DynamoDB API, if it has one.
+    /// The encrypted secret for signing DynamoDB API requests, if the key has one.
     pub signing: Option<Sealed>,
 }
 
-/// The names under which a key's settings travel.
+/// Names of an access key's settings in its catalog entry.
 const NAME: &str = "name";
 const HASH: &str = "hash";
 const ALLOW: &str = "allow";
@@ -157,27 +158,27 @@ const MADE: &str = "made_us";
 const LIMITS: &str = "limits";
 const REVOKED: &str = "revoked";
 const SIGNING: &str = "signing";
-/// The value of the setting `revoked` for a key that was revoked without the keys made with it.
+/// Value of the `revoked` setting if the keys created with the revoked key stay valid.
 const ALONE: &str = "alone";
 
 impl Key {
-    /// Whether this is the key's secret.
+    /// Returns whether `secret` is this key's secret, comparing in constant time.
     pub fn has(&self, secret: &Secret) -> bool {
         self.hash.ct_eq(&secret.hash()).into()
     }
 
-    /// Whether the key has expired by this time.
+    /// Returns whether the key has expired at `now_us`.
     pub fn has_expired(&self, now_us: u64) -> bool {
         self.expires_us.is_some_and(|expires_us| expires_us <= now_us)
     }
 
-    /// Whether the key allows this action here.
+    /// Returns whether the key allows `action` on `scope`.
     pub fn allows(&self, action: Action, scope: Scope<'_>) -> bool {
         allows(&self.allow, action, scope)
     }
 
-    /// What nodes keep of the key once it is revoked: enough to tell its holder so, and to name the
-    /// key in the log.
+    /// Returns the record that remains after revocation: enough to report the revocation to the
+    /// key's holder and to name the key in logs.
     pub(crate) fn revoked(&self, keeps_made: bool, now_us: u64) -> Key {
         Key {
             name: self.name.clone(),
@@ -193,8 +194,8 @@ impl Key {
         }
     }
 
-    /// Applies the settings in which `changed` differs from `seen`, the state that the changing
-    /// client had read.
+    /// Applies the settings in which `changed` differs from `base`, the version that the client had
+    /// read.
     pub(crate) fn with_changes(&self, seen: &Key, changed: &Key) -> Key {
         fn newer<T: PartialEq + Clone>(present: &T, seen: &T, changed: &T) -> T {
             let is_changed = seen != changed;
@@ -210,7 +211,7 @@ impl Key {
         }
     }
 
-    /// The key's settings by name, as JSON: the form in which the catalog holds it.
+    /// Encodes the key as named JSON settings, as the catalog stores it.
     pub(crate) fn to_settings(&self) -> Vec<(Arc<str>, Arc<str>)> {
         let allow: Vec<String> = self.allow.iter().map(Grant::to_string).collect();
         let made_by = match self.made_by {
@@ -238,7 +239,8 @@ impl Key {
         settings.map(|(name, value)| (name.into(), value.to_string().into())).collect()
     }
 
-    /// The key with these settings; none when they lack something that every key has.
+    /// Decodes a key from its catalog settings. Returns `None` if a required setting is missing or
+    /// invalid.
     pub(crate) fn from_settings(settings: &Settings) -> Option<Key> {
         let value = |name: &str| -> Value {
             let text = settings.get(name).map(|setting| &*setting.value);
@@ -255,7 +257,7 @@ impl Key {
                 .filter_map(|grant| grant.as_str()?.parse().ok())
                 .take(MAX_GRANTS)
                 .collect(),
-            // An unreadable time of expiry counts as past.
+            // Fail closed: an unparsable expiry time counts as expired.
             expires_us: (!expires.is_null()).then(|| expires.as_u64().unwrap_or(0)),
             made_by: match made_by.as_str() {
                 None => Maker::Secret,
@@ -264,7 +266,7 @@ impl Key {
             signing: Sealed::from_json(&value(SIGNING)),
             made_us: value(MADE).as_u64().unwrap_or(0),
             limits: serde_json::from_value(value(LIMITS)).unwrap_or_default(),
-            // Any value of this setting means that the key is revoked.
+            // Any non-null value of this setting means that the key is revoked.
             is_revoked: !value(REVOKED).is_null(),
             keeps_made: value(REVOKED) == ALONE,
         })
@@ -312,7 +314,7 @@ mod tests {
         assert_eq!(Key::from_settings(&settings).as_ref(), Some(&key));
         assert!(key.has(&token().secret) && !key.has(&Secret([0; 32])));
         assert!(!key.has_expired(8) && key.has_expired(9));
-        // This release does not know an action of a later one, so the grant allows nothing.
+        // A grant with an unknown action from a later release allows nothing.
         let mut allow = settings[ALLOW].clone();
         allow.value = r#"["read:carts","fly:carts"]"#.into();
         settings.insert(ALLOW.into(), allow);

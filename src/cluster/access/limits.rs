@@ -1,14 +1,14 @@
-//! Fair shares: how much of a cluster a table, or the holder of a key, may use.
+//! Cluster-wide rate limits for tables and access keys.
 //!
-//! Each limit is a token bucket that holds ten seconds' worth. Nodes count what they coordinate and
-//! tell one another, and every node takes the others' use off its own bucket. DynamoDB does the
-//! same (Elhemali et al., *Amazon DynamoDB*, USENIX ATC 2022, section 4), because dividing a rate
-//! among partitions had failed there. So clients may use all of a rate at one node.
+//! Each limit is a token bucket with ten seconds of burst capacity. Every node counts the requests
+//! that it coordinates and reports its usage to the others, which deduct it from their own buckets.
+//! Clients can therefore use the full rate through one node. DynamoDB does the same, because
+//! dividing a rate among partitions worked poorly there (Elhemali et al., *Amazon DynamoDB*, USENIX
+//! ATC 2022, section 4).
 //!
-//! Promises: a full bucket admits any request, however large, and pays for it later; in the long
-//! run all nodes together admit the rate, and what each node admits before the others hear of it:
-//! about a second's worth. Not promised: the rate while nodes are cut off from each other, when
-//! each side admits the whole rate.
+//! Guarantees: a full bucket admits a request of any size and goes into debt. In the long run the
+//! cluster admits the configured rate, plus about one second's worth that each node admits before
+//! its report arrives. During a network partition, each side admits the full rate.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -21,35 +21,36 @@ use crate::id::TableId;
 
 use super::KeyId;
 
-/// How many seconds' worth of a rate a bucket holds.
+/// Capacity of a token bucket, in seconds of its rate.
 const HOLDS_SECONDS: f64 = 10.0;
-/// The most buckets of a node: one for each table and key that is limited and in use. The node
-/// forgets the fullest ones first; forgetting a full bucket changes nothing.
+/// Maximum number of token buckets per node, one for each rate-limited table or key in use. The
+/// fullest bucket is evicted first, since evicting a full bucket has no effect.
 const MAX_BUCKETS: usize = 20_000;
-/// Of how many limits a node tells the others at most: those that are used most.
+/// Maximum number of buckets in a usage report to other nodes. The most heavily used ones are
+/// included.
 pub const MAX_TOLD: usize = 256;
-/// The largest limit: numbers up to this are exact.
+/// The largest allowed rate. Values up to this are exact as `f64`.
 const MAX_RATE: u64 = 1 << 50;
 
-/// What may be used in a second; none: without a limit.
+/// Per-second rate limits. `None` means unlimited.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize)]
 pub struct Limits {
-    /// Items read.
+    /// Maximum items read per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reads_per_second: Option<u64>,
-    /// Items written.
+    /// Maximum items written per second.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub writes_per_second: Option<u64>,
-    /// Bytes of values, in both directions.
+    /// Maximum value bytes per second, read and written combined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bytes_per_second: Option<u64>,
 }
 
-/// The names of the limits.
+/// The names of the rate limits, in field order.
 pub const NAMES: [&str; 3] = ["reads_per_second", "writes_per_second", "bytes_per_second"];
 
 impl Limits {
-    /// Whether there is no limit.
+    /// Returns whether no limit is set.
     pub fn is_none(&self) -> bool {
         *self == Limits::default()
     }
@@ -58,7 +59,7 @@ impl Limits {
         [self.reads_per_second, self.writes_per_second, self.bytes_per_second]
     }
 
-    /// Whether these limits allow no more than the others do.
+    /// Returns whether every limit is at least as strict as its counterpart in `others`.
     pub fn are_within(&self, others: &Limits) -> bool {
         let mut pairs = self.rates().into_iter().zip(others.rates());
         pairs.all(|(mine, theirs)| match (mine, theirs) {
@@ -83,7 +84,7 @@ impl Limits {
     }
 }
 
-/// A number, or a size as people write it; none for `null`.
+/// A rate parsed from a number or a size such as `10MiB`. `null` becomes `None`.
 struct RateValue(Option<u64>);
 
 impl<'de> Deserialize<'de> for RateValue {
@@ -127,7 +128,8 @@ impl<'de> Deserialize<'de> for Limits {
                 Ok(limits)
             }
 
-            /// The form of flags: `reads_per_second=100,bytes_per_second=10MiB`, or `none`.
+            /// Parses the command-line syntax: `reads_per_second=100,bytes_per_second=10MiB`, or
+            /// `none`.
             fn visit_str<E: de::Error>(self, text: &str) -> Result<Limits, E> {
                 let mut limits = Limits::default();
                 let parts = text.split(',').map(str::trim);
@@ -144,7 +146,7 @@ impl<'de> Deserialize<'de> for Limits {
     }
 }
 
-/// The id of a limited table or key, the same on all nodes.
+/// Identifies the token bucket of a table or access key. The id is the same on all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct ShareId(pub u64);
 
@@ -162,7 +164,7 @@ impl From<KeyId> for ShareId {
     }
 }
 
-/// What a request uses: items read and written, and bytes of values.
+/// The capacity that requests consume: items read, items written and value bytes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Usage {
     pub reads: u64,
@@ -175,7 +177,7 @@ impl Usage {
         [self.reads, self.writes, self.bytes]
     }
 
-    /// Adds this use.
+    /// Adds `other` to this usage, saturating on overflow.
     pub fn add(&mut self, more: Usage) {
         self.reads = self.reads.saturating_add(more.reads);
         self.writes = self.writes.saturating_add(more.writes);
@@ -183,7 +185,7 @@ impl Usage {
     }
 }
 
-/// Which limit is used up, and when a request like this one is admitted again.
+/// The rate limit that rejected a request, and the delay until the same request would be admitted.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Spent {
     pub limit: &'static str,
@@ -191,17 +193,17 @@ pub struct Spent {
     pub for_ms: u64,
 }
 
-/// How much was taken out of a bucket and has not been refilled.
+/// A token bucket, stored as the tokens consumed and not yet refilled for each limit.
 #[derive(Clone, Copy, Debug, Default)]
 struct Bucket {
     taken: [f64; 3],
     at_ms: u64,
-    /// What this node's clients have used since it last told the others.
+    /// Local usage since the last report to the other nodes.
     untold: Usage,
 }
 
 impl Bucket {
-    /// Refills the bucket for the time since the last call.
+    /// Refills the bucket for the time elapsed since the last refill.
     fn refill(&mut self, limits: &Limits, now_ms: u64) {
         let passed_s = now_ms.saturating_sub(self.at_ms) as f64 / 1000.0;
         self.at_ms = self.at_ms.max(now_ms);
@@ -214,8 +216,8 @@ impl Bucket {
         let asked = [
             usage.reads,
             usage.writes,
-            // The number of bytes that a read needs is not known beforehand, but the bucket must
-            // not be empty.
+            // The size of a read is not known in advance, so require only that the byte bucket is
+            // not empty.
             usage.bytes.max(1),
         ];
         for (place, rate) in limits.rates().into_iter().enumerate() {
@@ -223,7 +225,7 @@ impl Bucket {
                 continue;
             };
             let holds = HOLDS_SECONDS * rate as f64;
-            // A full bucket admits a request that is larger than itself.
+            // A full bucket admits a request that exceeds its capacity.
             let wanted = (asked[place] as f64).min(holds);
             let lacks = wanted - (holds - self.taken[place]);
             if lacks > 0.0 {
@@ -244,16 +246,16 @@ impl Bucket {
     }
 }
 
-/// A limited table or key, its limits, and what a request needs of them.
+/// A token bucket's id, its rate limits, and the usage that a request charges to it.
 pub type Wanted = (ShareId, Limits, Usage);
 
-/// All buckets of a node.
+/// All token buckets of a node.
 #[derive(Debug, Default)]
 pub struct Shares(BTreeMap<ShareId, Bucket>);
 
 impl Shares {
-    /// Admits a request and counts its use if all of these limits allow it. Otherwise it counts
-    /// nothing, and returns the place of the limit that is used up.
+    /// Admits and charges a request if all of its buckets allow it. Otherwise charges nothing, and
+    /// returns the index of the exhausted bucket in `charges`.
     pub fn admit(&mut self, wanted: &[Wanted], now_ms: u64) -> Result<(), (usize, Spent)> {
         for (place, (id, limits, usage)) in wanted.iter().enumerate() {
             let bucket = self.bucket(*id, now_ms);
@@ -264,7 +266,7 @@ impl Shares {
         Ok(())
     }
 
-    /// Counts what a request used beyond what it was admitted for.
+    /// Charges usage unconditionally, such as usage that was not known at admission.
     pub fn charge(&mut self, wanted: &[Wanted], now_ms: u64) {
         for (id, _, usage) in wanted {
             let bucket = self.bucket(*id, now_ms);
@@ -291,7 +293,7 @@ impl Shares {
         }
     }
 
-    /// What this node's clients have used since the last call, for the other nodes.
+    /// Returns the local usage since the last call, to be reported to the other nodes.
     pub fn tell(&mut self) -> Vec<(ShareId, Usage)> {
         let used = self.0.iter_mut().filter_map(|(id, bucket)| {
             let untold = std::mem::take(&mut bucket.untold);
@@ -305,7 +307,7 @@ impl Shares {
         used
     }
 
-    /// Takes what another node's clients have used off the buckets.
+    /// Deducts another node's reported usage from the local buckets.
     pub fn hear(&mut self, used: &[(ShareId, Usage)], now_ms: u64) {
         for (id, usage) in used.iter().take(MAX_TOLD) {
             self.bucket(*id, now_ms).take(*usage);
@@ -327,7 +329,8 @@ mod tests {
         Usage { reads: count, ..Usage::default() }
     }
 
-    /// How many reads of one item are admitted in this time, if clients ask without a pause.
+    /// Counts the single-item reads admitted during `time_range_ms` under continuous load on all
+    /// nodes.
     fn admitted(nodes: &mut [Shares], limits: Limits, ms: std::ops::Range<u64>) -> u64 {
         let mut count = 0;
         for now_ms in ms {
@@ -349,7 +352,7 @@ mod tests {
     fn a_rate_is_one_rate_however_many_nodes_are_asked() {
         for count in [1, 3] {
             let mut nodes: Vec<Shares> = (0..count).map(|_| Shares::default()).collect();
-            // What the full buckets held goes first.
+            // The initial burst capacity is consumed first.
             let burst = admitted(&mut nodes, reads(100), 0..20_000);
             assert!(burst <= 100 * 30 + 1000 * count, "{burst}");
             let then = admitted(&mut nodes, reads(100), 20_000..80_000);
@@ -364,7 +367,8 @@ mod tests {
         assert_eq!(get(1000, 0), Ok(()));
         let (place, spent) = get(1, 0).expect_err("spent");
         assert_eq!((place, spent.limit, spent.rate), (0, "reads_per_second", 10));
-        // 1,000 were taken at a rate of 100: after 90 s the debt is paid, and then there is one.
+        // 1,000 reads against a capacity of 100 leave a debt of 900. At 10 per second it is repaid
+        // after 90 s, and one more token takes 100 ms.
         assert_eq!(spent.for_ms, 90_100);
         assert!(get(1, 90_099).is_err());
         assert_eq!(get(1, 90_100), Ok(()));
@@ -382,7 +386,7 @@ mod tests {
         }
         assert_eq!(shares.admit(&both(90)[..1], 0), Ok(()));
         assert!(shares.admit(&both(1)[..1], 0).is_err());
-        // Writes have a limit of their own.
+        // Writes are limited separately from reads.
         let write = Usage { writes: 1, ..Usage::default() };
         assert_eq!(shares.admit(&[(TABLE, reads(1), write)], 0), Ok(()));
     }

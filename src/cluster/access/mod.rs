@@ -1,8 +1,8 @@
-//! Access control: keys, and what each of them allows.
+//! Access control: access keys and their permissions.
 //!
-//! Promises: a decision needs nothing but the key and the request, so that every node can decide
-//! alone; a key never gives more than the key that made it has ([`may_give`]). `catalog/` spreads
-//! keys, `api/` checks them.
+//! Guarantees: authorization depends only on the key and the request, so every node decides
+//! locally. A key never has more permissions than the key that created it ([`check_delegation`]).
+//! The catalog replicates keys, and the API layer checks them.
 
 mod grant;
 mod key;

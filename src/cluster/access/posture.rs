@@ -1,24 +1,24 @@
-//! How closed a node is, as it tells the other members.
+//! A node's authentication status, which it gossips to the other members.
 
 use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// What a node does with clients and peers that do not prove who they are.
+/// How a node treats unauthenticated clients and peers.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
-    /// It asks for no proof.
+    /// Authentication is off.
     #[default]
     Off,
-    /// It serves them, and counts them.
+    /// Unauthenticated requests are served, and counted.
     Warn,
-    /// It refuses them.
+    /// Unauthenticated requests are rejected.
     Enforce,
 }
 
 impl Mode {
-    /// The mode as people write it.
+    /// Returns the mode's name in the configuration.
     pub fn as_str(self) -> &'static str {
         match self {
             Mode::Off => "off",
@@ -34,17 +34,17 @@ impl fmt::Display for Mode {
     }
 }
 
-/// What a member says about its access control. Gossip spreads it, so that operators see when all
-/// nodes are closed and hold the same secrets.
+/// A member's authentication settings. They are gossiped so that operators can see when all nodes
+/// enforce authentication and have the same cluster secrets.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Posture {
     pub mode: Mode,
-    /// The fingerprints of its secrets, the first secret first; 0: none.
+    /// Fingerprints of the member's cluster secrets, in configured order. 0 marks an unused slot.
     pub secrets: [u32; 4],
 }
 
 impl Posture {
-    /// The fingerprints in the form in which people compare them.
+    /// Returns the fingerprints of the configured secrets in hex, for display.
     pub fn fingerprints(&self) -> Vec<String> {
         let known = self.secrets.iter().filter(|secret| **secret != 0);
         known.map(|secret| format!("{secret:08x}")).collect()

@@ -1,8 +1,9 @@
-//! The secret with which a client signs its requests, as the DynamoDB API wants it.
+//! Secrets for signing DynamoDB API requests.
 //!
-//! To check a signature a node needs the secret itself, and not only its hash. So the catalog holds it
-//! encrypted, once for each line of the cluster's secret. Promise: without the cluster's secret, what is stored
-//! tells nothing of it.
+//! Verifying a signature requires the secret itself, not only its hash. The catalog therefore
+//! stores it encrypted, once under each cluster secret (there are several during a rotation).
+//!
+//! Guarantees: without a cluster secret, the stored data reveals nothing about the signing secret.
 
 use std::collections::BTreeMap;
 
@@ -10,14 +11,15 @@ use serde_json::Value;
 
 use super::key::{BASE32, KeyId, Secret, decode};
 
-/// How access key ids begin, which are letters and digits alone.
+/// Prefix of AWS-style access key ids, which must be alphanumeric.
 const MARK: &str = "KFAK";
 
-/// What encrypts one key's secret under one line of the cluster's secret: the mark of that line, and 32 bytes
-/// that are derived from the line and the key's id. They encrypt nothing else, since that secret never changes.
+/// The one-time pad that encrypts one signing secret under one cluster secret: the cluster secret's
+/// fingerprint, and 32 bytes derived from it and the access key id. The pad never encrypts anything
+/// else, because a signing secret never changes.
 pub type Pad = (u32, [u8; 32]);
 
-/// A secret, encrypted, by the marks of the lines of the cluster's secret.
+/// A signing secret, encrypted once per cluster secret and indexed by that secret's fingerprint.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Sealed(BTreeMap<u32, [u8; 32]>);
 
@@ -26,19 +28,20 @@ fn mixed(bytes: &[u8; 32], pad: &[u8; 32]) -> [u8; 32] {
 }
 
 impl Sealed {
-    /// Encrypts a secret with each of these.
+    /// Encrypts `secret` with each of `pads`.
     pub fn new(secret: &Secret, pads: &[Pad]) -> Self {
         let sealed = pads.iter().map(|(mark, pad)| (*mark, mixed(&secret.0, pad)));
         Sealed(sealed.collect())
     }
 
-    /// The secret; none if it was encrypted with none of these.
+    /// Decrypts the secret. Returns `None` if it was not encrypted with any of `pads`.
     pub fn open(&self, pads: &[Pad]) -> Option<Secret> {
         let open = |(mark, pad): &Pad| Some(Secret(mixed(self.0.get(mark)?, pad)));
         pads.iter().find_map(open)
     }
 
-    /// The same secret, encrypted with all of these, and else only under the lines that are still used.
+    /// Encrypts the secret with all of `pads`, and keeps other ciphertexts only if their cluster
+    /// secret `is_used`. Returns `None` if no pad can decrypt it.
     pub fn renewed(&self, pads: &[Pad], is_used: impl Fn(u32) -> bool) -> Option<Self> {
         let mut renewed = Sealed::new(&self.open(pads)?, pads);
         let kept = self.0.iter().filter(|(mark, _)| is_used(**mark));
@@ -46,13 +49,13 @@ impl Sealed {
         Some(renewed)
     }
 
-    /// The form in which catalogs and backups hold it.
+    /// Encodes the ciphertexts as the catalog and backups store them.
     pub fn to_json(&self) -> Value {
         let all = self.0.iter();
         all.map(|(mark, bytes)| (format!("{mark:08x}"), BASE32.encode(bytes))).collect()
     }
 
-    /// Reads that form.
+    /// Decodes the output of [`Self::to_json`]. Returns `None` if it is malformed.
     pub fn from_json(json: &Value) -> Option<Self> {
         let read = |(mark, bytes): (&String, &Value)| {
             Some((u32::from_str_radix(mark, 16).ok()?, decode(bytes.as_str()?)?))
@@ -63,19 +66,19 @@ impl Sealed {
 }
 
 impl KeyId {
-    /// The id as `AWS_ACCESS_KEY_ID`.
+    /// Formats the id as an `AWS_ACCESS_KEY_ID`.
     pub fn for_aws(self) -> String {
         format!("{MARK}{self}").to_ascii_uppercase()
     }
 
-    /// Reads an `AWS_ACCESS_KEY_ID`.
+    /// Parses an `AWS_ACCESS_KEY_ID`. Returns `None` if it is not a kinfold key id.
     pub fn from_aws(text: &str) -> Option<Self> {
         text.strip_prefix(MARK)?.parse().ok()
     }
 }
 
 impl Secret {
-    /// The secret as `AWS_SECRET_ACCESS_KEY`.
+    /// Formats the secret as an `AWS_SECRET_ACCESS_KEY`.
     pub fn for_aws(&self) -> String {
         BASE32.encode(&self.0)
     }
@@ -92,7 +95,7 @@ mod tests {
         assert!(!sealed.to_json().to_string().contains(&secret.for_aws()));
         assert_eq!(sealed.renewed(&[new], |_| true), None);
         let both = sealed.renewed(&[old, new], |_| true).expect("it opens");
-        // A node that has one of the lines leaves the other one to those who use it.
+        // A node with only one cluster secret keeps the other ciphertext for the nodes that use it.
         assert_eq!(both.renewed(&[old], |_| true).as_ref(), Some(&both));
         let last = both.renewed(&[new], |mark| mark == 2).expect("it opens");
         assert_eq!((last.open(&[old]), last.open(&[new])), (None, Some(secret)));

@@ -1,8 +1,9 @@
-//! Through which API a table is written, and which other settings follow from that.
+//! The API through which a table is written, and the settings that it implies.
 //!
-//! `CreateTable` of the DynamoDB API makes a strict table with a `schema`. Its keys and indexes are said there,
-//! and the settings that nodes obey are derived from it. Promises: they never say something else than the
-//! schema, whatever is changed at the same time.
+//! DynamoDB's `CreateTable` creates a strict table with a `schema`. The schema defines the keys and
+//! indexes, and the table's effective settings are derived from it.
+//!
+//! Guarantees: the derived settings always match the schema, even after concurrent changes.
 
 use std::sync::Arc;
 
@@ -13,28 +14,29 @@ use serde::{Deserialize, Serialize};
 use super::table_spec::TableSpecError;
 use super::{Consistency, IndexDefinition, Indexes, MAX_INDEXES, TableDefinition};
 
-/// For how long a stream keeps its records, in milliseconds: a day, as in DynamoDB.
+/// Retention of DynamoDB stream records: 24 hours, as in DynamoDB.
 pub const STREAM_MS: u64 = 24 * 3_600 * 1_000;
 
 /// The API through which a table is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TableApi {
-    /// `/v1`.
+    /// The native HTTP API under `/v1`.
     #[default]
     Kinfold,
-    /// `POST /`.
+    /// The DynamoDB API at `POST /`.
     DynamoDb,
 }
 
 impl TableApi {
-    /// For serde: the default is not written, since earlier releases do not know the setting.
+    /// Returns whether serde should omit the setting. The default is omitted because earlier
+    /// releases do not know it.
     pub(super) fn is_default(&self) -> bool {
         *self == TableApi::default()
     }
 }
 
-/// The index that nodes keep for one of a schema. Its fields are written like `N:price`.
+/// Converts a DynamoDB index into a native index definition, with typed fields such as `N:price`.
 fn derived(index: &Index) -> (Arc<str>, IndexDefinition) {
     let field = |key: &Key| Arc::from(format!("{}:{}", key.type_name, key.name));
     let (partition, sort) = (field(&index.keys.partition), index.keys.sort.as_ref().map(field));
@@ -47,7 +49,7 @@ fn derived(index: &Index) -> (Arc<str>, IndexDefinition) {
 }
 
 impl TableDefinition {
-    /// The definition with this schema, and with all that follows from it.
+    /// Returns the definition with `schema` and all settings derived from it.
     pub fn with_schema(self, schema: Arc<Schema>) -> Self {
         let streams = schema.stream.as_ref().is_some_and(|stream| stream.is_on);
         TableDefinition {
@@ -65,7 +67,7 @@ impl TableDefinition {
         }
     }
 
-    /// Refuses settings that do not go with the table's API.
+    /// Rejects settings that are incompatible with the table's API.
     pub(super) fn check_api(&self) -> Result<(), TableSpecError> {
         let refused = |key: &str, message: String| {
             let key = key.to_owned();

@@ -1,9 +1,10 @@
-//! What operators change in the catalog, and when that is refused.
+//! Validates and applies the catalog changes that operators request.
 //!
-//! Promises: a refused change changes nothing; a change to what is so already changes nothing and
-//! succeeds, so that a client that did not get the outcome may ask again. Not promised: that what
-//! was true when a change was accepted is true after catalogs merged; `catalog.rs` says what
-//! becomes of that.
+//! Guarantees: a rejected change has no effect. A change to the current state succeeds as a no-op,
+//! so a client that missed the response can retry.
+//!
+//! Validation is local: a precondition may no longer hold after catalogs merge. The parent module
+//! describes the outcome.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -15,67 +16,67 @@ use super::{MAX_KEYS, MAX_REVOKED_KEYS, keys};
 use crate::access::{Key, KeyId};
 use crate::format::release;
 
-/// One change that an operator asks for.
+/// A catalog change requested by an operator.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum CatalogChange {
-    /// Makes or changes a table.
+    /// Creates or updates a table.
     SetTable {
         name: Arc<str>,
         definition: TableDefinition,
-        /// The definition that the operator had read, if the change concerns only the settings in
-        /// which the new one differs.
+        /// The definition that the operator had read. If set, only the settings that differ from it
+        /// are updated.
         seen: Option<Box<TableDefinition>>,
     },
-    /// Ends a table's life.
+    /// Drops a table.
     DeleteTable { name: Arc<str> },
-    /// Makes a module the current one of a reconciler.
+    /// Makes a module the current version of a reconciler.
     SetReconciler { name: Arc<str>, module: ModuleInfo },
-    /// Adds a module to a reconciler for tables that pin it, without making it current. If the
-    /// reconciler does not exist, this makes it.
+    /// Adds a module version that tables can pin, without making it current. Creates the reconciler
+    /// if it does not exist.
     AddModule { name: Arc<str>, module: ModuleInfo },
-    /// Makes a digest that a reconciler had its current one again; without a digest, the one before
-    /// the present.
+    /// Rolls a reconciler back to the version `digest`, or to the previous version if `digest` is
+    /// `None`.
     RollBack { name: Arc<str>, digest: Option<Digest> },
-    /// Ends a reconciler's life.
+    /// Deletes a reconciler.
     DeleteReconciler { name: Arc<str> },
-    /// Makes or changes a key.
+    /// Creates or updates an access key.
     SetKey {
         id: KeyId,
         key: Box<Key>,
-        /// The key that the operator had read; none: the key is new.
+        /// The version of the key that the operator had read, or `None` to create the key.
         seen: Option<Box<Key>>,
     },
-    /// Revokes keys for ever.
+    /// Revokes access keys permanently.
     RevokeKeys {
         ids: BTreeSet<KeyId>,
-        /// Whether the keys that were made with them stay valid.
+        /// Whether keys created with the revoked keys stay valid.
         keeps_made: bool,
     },
 }
 
-/// Which node makes a change, and when: for the history.
+/// The time and node of a catalog change, for the reconciler history.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Stamp {
     pub at_us: u64,
-    /// The node's name.
+    /// Name of the node that accepted the change.
     pub by: Arc<str>,
 }
 
-/// The result of a change.
+/// The result of applying a catalog change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Applied {
-    /// Whether the name is new.
+    /// Whether the change created the table, reconciler or key.
     pub created: bool,
-    /// False when everything was so already.
+    /// False if the change was a no-op.
     pub changed: bool,
-    /// For a reconciler: the digest that was current before, and the present one.
+    /// For a reconciler change, the digest that was current before it.
     pub before: Option<Digest>,
     pub current: Option<Digest>,
-    /// For keys: the names of the members that have not confirmed that they know the change.
+    /// For an access key change, the names of the members that have not acknowledged it.
     pub unconfirmed: Vec<Arc<str>>,
 }
 
-/// Why a change is refused.
+/// The reason why a catalog change was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeRefused {
     #[error("{0}")]
@@ -98,7 +99,7 @@ pub enum ChangeRefused {
     )]
     InUse {
         name: Arc<str>,
-        /// The names of the tables; never empty.
+        /// Names of the tables that use the reconciler. Never empty.
         tables: Vec<Arc<str>>,
     },
     #[error(
@@ -109,11 +110,11 @@ pub enum ChangeRefused {
         if nodes.len() == 1 { "it" } else { "them" }
     )]
     NodesTooOld {
-        /// What the change uses, in words for people.
+        /// Human-readable name of the feature that the change uses.
         what: Arc<str>,
-        /// The format version since which messages can carry it.
+        /// The first format version that supports the feature.
         since: u32,
-        /// The names of the members that do not know that version; never empty.
+        /// Names of the members that do not support that version. Never empty.
         nodes: Vec<Arc<str>>,
     },
     #[error(
@@ -132,9 +133,10 @@ pub enum ChangeRefused {
     TooManyKeys,
 }
 
-/// How many tables an error names before it only gives their number.
+/// Maximum number of tables named in an error message. The rest are only counted.
 const LISTED_TABLES: usize = 8;
-/// The same for reconcilers: the built-in ones, and some more.
+/// Maximum number of reconcilers named in an error message: enough for the built-in ones and a few
+/// more.
 const LISTED_RECONCILERS: usize = 16;
 
 fn listed(tables: &[Arc<str>]) -> String {
@@ -159,8 +161,8 @@ fn too_many_versions(name: &str) -> ChangeRefused {
 }
 
 impl CatalogChange {
-    /// What the change uses that not every release knows, and the format version since which
-    /// messages can carry it.
+    /// Returns the newest feature that the change uses and the format version that introduced it,
+    /// or `None` if all releases support the change.
     pub fn needed(&self) -> Option<(Arc<str>, u32)> {
         match self {
             CatalogChange::SetTable { definition, .. } => {
@@ -179,16 +181,18 @@ impl CatalogChange {
         }
     }
 
-    /// Whether a majority of the nodes must have the change before it counts. An operator who makes
-    /// or changes a key learns which nodes do not know it yet, and can act on that.
+    /// Returns whether the change must reach a majority of nodes to succeed. Creating or updating
+    /// an access key need not: the operator gets the list of nodes that have not acknowledged it.
     pub fn needs_majority(&self) -> bool {
         !matches!(self, CatalogChange::SetKey { .. })
     }
 
-    /// How long a node waits for live members that have not heard of the change, once it is durable
-    /// on a majority, in milliseconds. A client that has made a table may use it at another node
-    /// next, and a key is of use only where it is known. A revoked key must end soon everywhere,
-    /// and a short wait tells slow members from those that are cut off.
+    /// Returns how long to wait for the remaining live members once the change is durable on a
+    /// majority, in milliseconds.
+    ///
+    /// A client may use a new table or access key on another node immediately. A revocation must
+    /// take effect everywhere quickly, and a short wait distinguishes slow members from partitioned
+    /// ones.
     pub fn patience_ms(&self) -> u64 {
         match self {
             CatalogChange::SetKey { .. } => 2_000,
@@ -199,8 +203,8 @@ impl CatalogChange {
 }
 
 impl Catalog {
-    /// The modules with which the change has tables fold: a majority must hold them before the
-    /// change is made. Also checks whether the change is possible at present.
+    /// Checks that `change` is currently valid. Returns the modules that it deploys, which a
+    /// majority of nodes must store before it is applied.
     pub fn needs(&self, change: &CatalogChange) -> Result<Vec<Digest>, ChangeRefused> {
         match change {
             CatalogChange::SetTable { name, definition, .. } => {
@@ -262,7 +266,8 @@ impl Catalog {
         }
     }
 
-    /// The digest with which a table of this definition would fold, or why it cannot.
+    /// Returns the digest of the module that a table would merge with (`None` without a
+    /// reconciler), or an error message if the reconciler is unusable.
     fn check_reconciler_of(&self, definition: &TableDefinition) -> Result<Option<Digest>, String> {
         let Some(reconciler) = &definition.reconciler else {
             return Ok(None);
@@ -292,7 +297,7 @@ impl Catalog {
         }
     }
 
-    /// The module to which a rollback goes: the one that is named, or else the one before.
+    /// Returns the module to roll back to: `digest` if given, and otherwise the previous version.
     fn module_before(
         &self,
         name: &Arc<str>,
@@ -308,7 +313,8 @@ impl Catalog {
         module.ok_or(ChangeRefused::NoSuchReconciler)
     }
 
-    /// Refuses a module as the current one of a reconciler whose tables could not use it.
+    /// Rejects `module` as a reconciler's current version if it is incompatible with a table that
+    /// would use it.
     fn check_tables_of(&self, name: &str, module: &ModuleInfo) -> Result<(), ChangeRefused> {
         let mut following = self.tables().filter(|(_, table)| {
             table.reconciler.as_deref() == Some(name) && table.reconciler_digest.is_none()
@@ -323,7 +329,7 @@ impl Catalog {
         misfit.map_or(Ok(()), |why| Err(ChangeRefused::InvalidModule(why)))
     }
 
-    /// Makes a change.
+    /// Validates and applies a catalog change.
     pub fn apply(
         &mut self,
         change: &CatalogChange,
@@ -387,8 +393,8 @@ impl Catalog {
         Ok(applied)
     }
 
-    /// The part of the catalog that other nodes must know for a change to be durable: everything
-    /// about the names in it.
+    /// Returns the catalog entries that `change` touches, which must be replicated for it to be
+    /// durable.
     pub fn excerpt(&self, change: &CatalogChange) -> Catalog {
         let mut excerpt = Catalog::default();
         let reconciler = match change {

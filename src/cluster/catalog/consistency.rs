@@ -1,9 +1,12 @@
-//! What a table promises about its items, and which other settings go with that.
+//! A table's consistency model, and the settings that are valid for each model.
 //!
-//! In an eventual table every node takes every write, and copies join what they hold; most settings
-//! say how. A strict table has nothing to join: an item has one value, and a majority of its nodes
-//! decides. Promises: a strict definition holds the defaults of all settings that mean nothing in
-//! one, and is shown without them; a value that says what is so anyway is accepted.
+//! In an eventual table, any node accepts writes and replicas merge their states; most settings
+//! configure that. In a strict table, each item has one value, decided by a majority of its
+//! replicas.
+//!
+//! Guarantees: a strict definition has default values for all settings that do not apply to it, and
+//! omits them when displayed. Values that merely restate strict behaviour, such as `r = "quorum"`,
+//! are accepted.
 
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -11,24 +14,25 @@ use serde_json::{Map, Value};
 use super::settings::TableDefinition;
 use super::table_spec::TableSpecError;
 
-/// What a table promises about its items.
+/// The consistency model of a table.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Consistency {
-    /// Every node takes every write. Writes that did not know of each other are siblings.
+    /// Any node accepts writes. Concurrent writes become siblings.
     #[default]
     Eventual,
-    /// An item has one value, and everybody sees all writes and refusals in one order.
+    /// Each item has one value, and all operations are linearizable.
     Strict,
 }
 
 impl Consistency {
-    /// For serde: the default is not written, since earlier releases do not know the setting.
+    /// Returns whether serde should omit the setting. The default is omitted because earlier
+    /// releases do not know it.
     pub(super) fn is_default(&self) -> bool {
         *self == Consistency::default()
     }
 
-    /// The consistency in a definition as people write it; none where it is misspelt.
+    /// Parses the consistency from user-supplied settings. Returns `None` if the value is invalid.
     pub(super) fn said(settings: &Map<String, Value>) -> Option<Self> {
         match settings.get(NAME) {
             None | Some(Value::Null) => Some(Consistency::default()),
@@ -37,31 +41,31 @@ impl Consistency {
     }
 }
 
-/// The setting's name.
+/// Name of the table setting that selects the consistency model.
 pub const NAME: &str = "consistency";
 
-/// The settings that only eventual tables have.
+/// The settings that apply only to eventual tables.
 pub const OF_EVENTUAL: [&str; 7] =
     ["n", "r", "w", "fold_above", "max_siblings", "max_actors", "quorum"];
 
-/// Why these settings are refused.
+/// Error message for an eventual-only setting on a strict table.
 const MEANS_NOTHING: &str = "it means nothing in a strict table, whose items have one value each, \
     decided by a majority of as many copies as the cluster has replicas; leave it out";
 
-/// Why the settings that only strict tables have are refused to others.
+/// Error message for a strict-only setting on an eventual table.
 const NEEDS_ORDER: &str = "that needs one order of all writes to an item; make the table with \
     consistency = \"strict\", or leave it out";
 
-/// Settings that strict tables do not take yet, with the value that means "none".
+/// Settings that strict tables do not support yet, each with the value that disables it.
 const NOT_YET: [(&str, Value); 1] = [("check_values", Value::Bool(false))];
 
 impl TableDefinition {
-    /// Whether an item has one value, decided by a majority.
+    /// Returns whether this is a strict (linearizable) table.
     pub fn is_strict(&self) -> bool {
         self.consistency == Consistency::Strict
     }
 
-    /// Refuses settings that do not go with the table's consistency.
+    /// Rejects settings that are incompatible with the table's consistency model.
     pub(super) fn check_consistency(&self) -> Result<(), TableSpecError> {
         let refused = |key: &str, message: &str| {
             Err(TableSpecError::Unreadable { key: key.to_owned(), message: message.to_owned() })
@@ -74,7 +78,7 @@ impl TableDefinition {
             };
         }
         let defaults = TableDefinition::default();
-        // `quorum = "strict"` says what is so.
+        // Accept `quorum = "strict"`, which is redundant for a strict table.
         let given = self.all_as_json();
         let usual = TableDefinition { strict: self.strict, ..defaults };
         let usual = usual.all_as_json();
@@ -91,7 +95,8 @@ impl TableDefinition {
         Ok(())
     }
 
-    /// The definition as nodes keep it: of a strict one only what counts there.
+    /// Returns the definition as nodes store it. For a strict table, settings that do not apply are
+    /// reset to their defaults.
     pub fn settled(self) -> Self {
         match self.consistency {
             Consistency::Eventual => self,
@@ -117,7 +122,7 @@ impl TableDefinition {
 }
 
 impl TableSpecError {
-    /// The refusal to give this table another consistency.
+    /// Builds the error for an attempt to change a table's consistency model.
     pub fn fixed(present: &TableDefinition) -> Self {
         let present = match present.consistency {
             Consistency::Eventual => "eventual",

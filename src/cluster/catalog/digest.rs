@@ -1,4 +1,4 @@
-//! Digests of modules: a hash of their bytes, written `sha256:` and 64 hex digits.
+//! Module digests: the SHA-256 hash of a module's bytes, formatted as `sha256:` and 64 hex digits.
 
 use std::fmt;
 use std::str::FromStr;
@@ -11,7 +11,7 @@ use sha2::{Digest as _, Sha256};
 pub struct Digest(pub [u8; 32]);
 
 impl Digest {
-    /// The digest of these bytes.
+    /// Computes the digest of `bytes`.
     pub fn of(bytes: &[u8]) -> Self {
         Digest(Sha256::digest(bytes).into())
     }
@@ -30,7 +30,7 @@ impl fmt::Debug for Digest {
     }
 }
 
-/// The text is not `sha256:` and 64 hex digits.
+/// An error from parsing a digest, which must be `sha256:` and 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 #[error("a digest is written sha256: and 64 hex digits")]
 pub struct DigestError;

@@ -1,45 +1,48 @@
-//! What operators define under one name, setting by setting.
+//! A catalog entry: a map of individually versioned settings under one name.
 //!
-//! Promises: two changes to different settings, made at once on two nodes, both survive; a setting
-//! that this release does not know is kept and passed on; merging is commutative and idempotent,
-//! and nodes that have heard of the same changes hold the same settings. Where two changes met, the
-//! result has a higher version than either of them. Kinfold 0.1 knows a definition only as a whole
-//! and takes the one with the highest version, so it takes the result, too.
+//! Guarantees:
 //!
-//! Not promised: that a change made on a node of 0.1 and another one made at the same time both
-//! survive, because 0.1 does not say which settings it changed.
+//! - Concurrent changes to different settings both survive.
+//! - Settings unknown to this release are preserved and forwarded.
+//! - Merging is commutative and idempotent, so nodes that have received the same changes have the
+//!   same settings.
+//! - The merge of two concurrent changes has a higher version than either. Kinfold 0.1 replaces
+//!   entire definitions by highest version, so it adopts the merged result too.
+//!
+//! A change made on a 0.1 node and a concurrent change may not both survive, because 0.1 does not
+//! record which settings it changed.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-/// One setting. Of two changes of it, the greater one wins.
+/// A versioned setting. In a conflict, the higher version wins, then the greater value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Setting {
-    /// The number of the entry's change that last set it.
+    /// The entry version that last changed this setting.
     pub version: u64,
-    /// The value, as JSON; `null` is its default.
+    /// The value as JSON. `null` selects the default.
     pub value: Arc<str>,
 }
 
 /// Settings by name.
 pub type Settings = BTreeMap<Arc<str>, Setting>;
 
-/// Everything that the catalog knows under one name.
+/// The versioned settings of one table or access key.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry {
-    /// The number of this life of the name, from 1.
+    /// Starts at 1 and increases each time the name is recreated after a deletion.
     pub generation: u64,
-    /// The number of this change in this life. 0 is the initial proposal of a config file: it
-    /// yields to every change that an operator made.
+    /// Change counter within the generation. 0 is a config file's initial proposal, which loses to
+    /// any change by an operator.
     pub version: u64,
-    /// None: deleted.
+    /// The settings, or `None` if the entry was deleted.
     pub settings: Option<Settings>,
 }
 
 impl Entry {
-    /// An entry whose settings were all set by this version of it.
+    /// Creates an entry whose settings all have the entry's `version`.
     pub fn new(
         generation: u64,
         version: u64,
@@ -49,8 +52,8 @@ impl Entry {
         Entry { generation, version, settings: Some(settings.collect()) }
     }
 
-    /// Makes the next change: sets these values, and leaves all other settings as they are. A
-    /// deleted entry begins a new life.
+    /// Sets `values` under the next version and keeps all other settings. A deleted entry starts a
+    /// new generation.
     pub fn change(&mut self, values: impl IntoIterator<Item = (Arc<str>, Arc<str>)>) {
         let Some(settings) = &mut self.settings else {
             *self = Entry::new(self.generation.saturating_add(1), 1, values);
@@ -65,15 +68,15 @@ impl Entry {
         }
     }
 
-    /// Ends this life. Returns whether there was one.
+    /// Marks the entry as deleted. Returns false if it was already deleted.
     pub fn delete(&mut self) -> bool {
         let lived = self.settings.take().is_some();
         self.version = self.version.saturating_add(u64::from(lived));
         lived
     }
 
-    /// Takes over what the other entry knows better: a later life, a deletion, or otherwise each
-    /// setting that was changed later. Returns whether anything changed.
+    /// Merges `other` into this entry. A higher generation wins, then a deletion; otherwise the
+    /// newer version of each setting wins. Returns whether anything changed.
     pub fn merge(&mut self, other: &Entry) -> bool {
         let life = |entry: &Entry| (entry.generation, entry.settings.is_none());
         if life(self) != life(other) {
@@ -94,8 +97,8 @@ impl Entry {
                 joined.insert(name.clone(), setting.clone());
             }
         }
-        // The result gets a higher version than an entry with other values, so that a node of 0.1
-        // takes it.
+        // Give the result a higher version than any input with different values, so that 0.1 nodes
+        // adopt it.
         let outbids = |entry: &Entry, settings: &Settings| {
             let differs = !same_values(settings, &joined);
             entry.version.saturating_add(u64::from(differs))
@@ -108,7 +111,7 @@ impl Entry {
     }
 }
 
-/// Whether both have the same values, whatever changes set them.
+/// Returns whether both maps have the same non-null values, ignoring versions.
 fn same_values(one: &Settings, other: &Settings) -> bool {
     let values = |settings: &Settings| {
         let values = settings.iter().filter(|(_, setting)| &*setting.value != "null");
@@ -156,7 +159,7 @@ mod tests {
         assert!(both.version > a.version && both.version > b.version);
         assert_eq!(both, merged(&b, &a));
         assert_eq!(both, merged(&both, &a));
-        // A result that equals one of the changes needs no higher version than that change.
+        // A merge result that equals one of its inputs keeps that input's version.
         assert_eq!(merged(&a, &born()), a);
         assert_eq!(merged(&born(), &a), a);
     }
@@ -180,7 +183,7 @@ mod tests {
         assert_eq!(merged(&again, &changed), again);
     }
 
-    /// Changes on three nodes, and messages between them.
+    /// A local change on one of three nodes, or a gossip message between two of them.
     #[derive(Clone, Debug)]
     enum Step {
         Change(usize, u8, u8),

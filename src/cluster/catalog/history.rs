@@ -1,9 +1,11 @@
-//! The history of a reconciler: which digest was made current when, and on which node.
+//! A reconciler's deployment history: which module version became current, when, and on which node.
 //!
-//! It is a set of entries that grows by union and keeps the last [`MAX_HISTORY`], so merging is
-//! commutative, associative and idempotent, and an upload that lost to another one at the same time
-//! is still on record. Promises: no entry of an earlier life of the name. Not promised: that the
-//! clocks of the nodes agree; the order is that of their clocks.
+//! Histories merge by set union, truncated to the latest [`MAX_HISTORY_ENTRIES`] entries. Merging
+//! is therefore commutative, associative and idempotent, and an upload that lost to a concurrent
+//! one stays on record.
+//!
+//! Guarantees: a history has no entries from earlier generations of the name. Entries are ordered
+//! by the nodes' wall clocks, which may be skewed.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -12,11 +14,11 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Digest};
 
-/// How many entries each reconciler's history keeps: the last ones. They travel with the catalog,
-/// each some sixty bytes.
+/// Number of history entries kept per reconciler. They are gossiped with the catalog, at about 60
+/// bytes each.
 pub const MAX_HISTORY: usize = 64;
 
-/// How a digest became the current one.
+/// How a module version became the current one.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Deed {
     Uploaded,
@@ -24,7 +26,7 @@ pub enum Deed {
 }
 
 impl Deed {
-    /// The name in the API.
+    /// Returns the action's name in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Deed::Uploaded => "uploaded",
@@ -33,25 +35,24 @@ impl Deed {
     }
 }
 
-/// One change. The order of the fields is the order of entries.
+/// One upload or rollback of a reconciler. The field order defines the sort order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct HistoryEntry {
-    /// The life of the name; see [`super::Register`].
+    /// The generation of the reconciler's name; see [`super::Register`].
     pub generation: u64,
-    /// When the change was made, by the clock of the node that took it, in microseconds since the
-    /// Unix epoch.
+    /// Wall-clock time on the node that accepted the change, in microseconds since the Unix epoch.
     pub at_us: u64,
-    /// The digest that became the current one.
+    /// Digest of the module version that became current.
     pub digest: Digest,
     pub deed: Deed,
-    /// The name of the node that took it.
+    /// Name of the node that accepted the change.
     pub by: Arc<str>,
 }
 
-/// A reconciler's entries, oldest first.
+/// A reconciler's uploads and rollbacks, oldest first.
 pub type History = BTreeSet<HistoryEntry>;
 
-/// Keeps the last entries.
+/// Drops the oldest entries beyond `MAX_HISTORY_ENTRIES`.
 fn shorten(history: &mut History) {
     while history.len() > MAX_HISTORY {
         history.pop_first();
@@ -59,24 +60,24 @@ fn shorten(history: &mut History) {
 }
 
 impl Catalog {
-    /// The changes of a reconciler, oldest first, as far as they are remembered.
+    /// Returns a reconciler's retained history, oldest first.
     pub fn history(&self, name: &str) -> impl DoubleEndedIterator<Item = &HistoryEntry> {
         self.histories.get(name).into_iter().flatten()
     }
 
-    /// The digest to which a rollback without a digest returns: the one that was current before the
-    /// present one, among those that the reconciler still has.
+    /// Returns the default rollback target: the most recently current other version that the
+    /// reconciler still has, or `None` if there is none.
     pub fn previous(&self, name: &str) -> Option<Digest> {
         let definition = self.reconciler(name)?;
         let fits =
             |digest: &Digest| *digest != definition.current && definition.module(*digest).is_some();
         let remembered = self.history(name).rev().map(|entry| entry.digest);
-        // Built-in modules were never uploaded, so they come last.
+        // Built-in modules have no upload in the history, so they are considered last.
         let oldest_last = definition.modules.iter().rev().map(|module| module.digest);
         remembered.chain(oldest_last).find(fits)
     }
 
-    /// Notes that a digest was made current.
+    /// Appends the reconciler's current version to its history.
     pub(super) fn note(&mut self, name: &str, at_us: u64, by: &Arc<str>, deed: Deed) {
         let Some(register) = self.reconcilers.get(name) else {
             return;
@@ -97,7 +98,8 @@ impl Catalog {
         self.forget_earlier_lives(name);
     }
 
-    /// Takes over what the other remembers. Returns whether anything changed.
+    /// Merges the reconciler histories of `other` into this catalog. Returns whether anything
+    /// changed.
     pub(super) fn merge_histories(&mut self, other: &Catalog) -> bool {
         let mut changed = false;
         let mut names: Vec<Arc<str>> = other.histories.keys().cloned().collect();

@@ -1,11 +1,13 @@
-//! The indexes of a strict table as people write them, and when they and its history began.
+//! Secondary index definitions of strict tables, and the table versions at which indexes and the
+//! change history were created.
 //!
 //! ```toml
 //! indexes = { by_email = "/email", by_day = ["/customer", "/day"], by_size = { keys = ["/size"], within = true } }
 //! ```
 //!
-//! Promises: what is shown can be said again; an index or a history that is dropped and made again is
-//! another one, and one that stays as it is stays the same whatever else changes.
+//! Guarantees: definitions round-trip through JSON. An index or history that is dropped and
+//! recreated gets a new identity, and an unchanged one keeps its identity when other settings
+//! change.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -17,38 +19,40 @@ use super::TableDefinition;
 use super::entry::{Entry, Setting};
 use super::table_spec::{NAME_RULE, is_long_name};
 
-/// How many indexes a table has at most, as DynamoDB has global ones: a write may change an entry of each.
+/// Maximum number of indexes per table, equal to DynamoDB's limit on global indexes. One write may
+/// update every index.
 pub const MAX_INDEXES: usize = 20;
-/// The longest JSON pointer, in bytes: every group keeps it.
+/// Maximum length of an index's JSON pointer, in bytes. Every Raft group stores it.
 const MAX_POINTER_BYTES: usize = 256;
-/// The settings that say when the history and each index began. People neither write nor see them.
+/// Internal settings that record the table version at which the history and each index were
+/// created. They are hidden from users.
 const HISTORY_BORN: &str = "history born";
 const INDEXES_BORN: &str = "indexes born";
 
-/// The indexes of a table, by their names.
+/// A table's secondary indexes, by name.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(try_from = "Value", into = "Value")]
 pub struct Indexes(pub BTreeMap<Arc<str>, IndexDefinition>);
 
-/// One index.
+/// The definition of a secondary index.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct IndexDefinition {
-    /// The pointer to the field that is looked up.
+    /// JSON pointer to the field that queries look up.
     pub first: Arc<str>,
-    /// The pointer to the field that sorts.
+    /// JSON pointer to the field that orders the results, if any.
     pub second: Option<Arc<str>>,
-    /// Whether there is one for each partition key.
+    /// Whether this is a local index, scoped to each partition key.
     pub within: bool,
 }
 
 impl Indexes {
-    /// Whether there are none.
+    /// Returns whether the table has no indexes.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 }
 
-/// Whether a field is an attribute of the DynamoDB API, like `N:price`.
+/// Returns whether `field` is a typed DynamoDB attribute, such as `N:price`.
 fn is_typed(field: &str) -> bool {
     matches!(field.split_once(':'), Some(("S" | "N" | "B", _)))
 }
@@ -70,7 +74,7 @@ fn pointer(said: &Value) -> Result<Arc<str>, String> {
 }
 
 impl IndexDefinition {
-    /// Whether it goes by attributes of the DynamoDB API.
+    /// Returns whether the index uses typed DynamoDB attributes instead of JSON pointers.
     pub(super) fn is_typed(&self) -> bool {
         is_typed(&self.first) || self.second.as_deref().is_some_and(is_typed)
     }
@@ -136,26 +140,29 @@ impl From<Indexes> for Value {
     }
 }
 
-/// With which changes of a table its history and its indexes began; 0 for what it was made with.
+/// The table versions at which the change history and each index were created. 0 means created with
+/// the table.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Births {
-    /// The number of the table's last change.
+    /// The version of the table's latest change.
     pub revision: u64,
-    /// Whether any of them began or ended after the table was made.
+    /// Whether an index or the history was added or dropped after the table was created.
     pub has_changed: bool,
     pub history: u64,
     pub indexes: BTreeMap<Arc<str>, u64>,
 }
 
 impl Births {
-    /// Those of a table; none if it has never had a history or an index.
+    /// Reads the creation versions from a table's entry. Returns `None` if it never had a history
+    /// or an index.
     pub(super) fn of(entry: &Entry, definition: &TableDefinition) -> Option<Self> {
         let settings = entry.settings.as_ref()?;
         let [history, indexes] = [HISTORY_BORN, INDEXES_BORN].map(|name| settings.get(name));
         let has_changed = history.is_some() || indexes.is_some();
         let read = |born: &Setting| serde_json::from_str::<BTreeMap<Arc<str>, u64>>(&born.value);
         let known = indexes.map(|born| read(born).unwrap_or_default());
-        // Of two changes at once, one may have won the indexes and the other one their births.
+        // An index may have no recorded version: of two concurrent changes, one may win the
+        // `indexes` setting and the other the creation versions.
         let last = settings.get("indexes").map_or(0, |setting| setting.version);
         let born = |name: &Arc<str>| {
             let known = known.as_ref();
@@ -171,7 +178,8 @@ impl Births {
         (has_some || has_changed).then_some(births)
     }
 
-    /// Notes in an entry what its last change began or ended. `self` is from before that.
+    /// Records in `entry` which indexes and history its latest change added or dropped. `self`
+    /// holds the versions from before that change.
     pub(super) fn note(&self, entry: &mut Entry, before: &TableDefinition, now: &TableDefinition) {
         let version = entry.version;
         let Some(settings) = &mut entry.settings else {

@@ -1,9 +1,9 @@
-//! Access keys in the catalog, as every node knows them.
+//! The catalog's access keys.
 //!
-//! Promises: a revoked key stays revoked, whatever was changed of it at the same time, and no other
-//! key ever gets its id; so the catalog keeps its name and hash. The keys that were made with it
-//! end with it, unless the operator wants them to stay. That includes keys that it makes at nodes
-//! that have not heard of the revocation.
+//! Guarantees: revocation is permanent and wins over concurrent changes, and a key id is never
+//! reused, so the catalog keeps the name and hash of revoked keys. Revocation cascades to the keys
+//! created with the revoked key, unless the operator opts out. It also covers keys created on nodes
+//! that have not received the revocation yet.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -15,24 +15,24 @@ use super::{Applied, Catalog, ChangeRefused, Entry};
 use crate::access::{Key, KeyId, Maker};
 use crate::format;
 
-/// The most keys: each takes some 400 bytes on every node, and in each membership record.
+/// Maximum number of active access keys. Each takes about 400 bytes on every node and in each
+/// membership record.
 pub const MAX_KEYS: usize = 10_000;
-/// The most revoked keys that are remembered, each at a quarter of that. Beyond this number no new
-/// keys can be made, but keys can still be revoked.
+/// Maximum number of revoked keys retained, at about 100 bytes each. At this limit no keys can be
+/// created, but keys can still be revoked.
 pub const MAX_REVOKED_KEYS: usize = 100_000;
-/// How long a chain of keys may be in which each was made with the one before: nodes go through it
-/// at each request.
+/// Maximum length of a chain of access keys, each created with the previous one. Nodes walk the
+/// chain on every request.
 pub const MAX_MAKERS: usize = 32;
-/// The format version since which there are keys.
+/// The format version that introduced access keys.
 pub(super) const SINCE: u32 = 4;
 
-/// A key's entry, its meaning, and its digest among the catalog's parts. The latter two follow from
-/// the entry, and never change without it.
+/// An access key's catalog entry, with the decoded key and the digest cached from it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct KeyEntry {
     entry: Entry,
-    /// None: the entry comes from a later release, and this one cannot read it. Such a key gives no
-    /// access here.
+    /// The decoded key, or `None` if the entry is from a later release and cannot be decoded. Such
+    /// a key grants no access on this node.
     key: Option<Key>,
     pub(super) part: PartDigest,
 }
@@ -47,7 +47,7 @@ impl KeyEntry {
     }
 }
 
-/// Keys by their ids.
+/// Access keys by id.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Keys(BTreeMap<KeyId, Arc<KeyEntry>>);
 
@@ -71,12 +71,12 @@ impl Keys {
         self.0.values().map(|known| known.part)
     }
 
-    /// Keeps only the keys whose parts are wanted.
+    /// Keeps only the keys whose entry digest satisfies `keep`.
     pub(super) fn retain(&mut self, is_wanted: impl Fn(PartDigest) -> bool) {
         self.0.retain(|_, known| is_wanted(known.part));
     }
 
-    /// Takes over what the other catalog knows better. Returns whether anything changed.
+    /// Merges the keys of another catalog into these. Returns whether anything changed.
     pub(super) fn merge(&mut self, other: &Keys) -> bool {
         let mut changed = false;
         for (id, theirs) in &other.0 {
@@ -85,7 +85,7 @@ impl Keys {
                 changed = true;
                 continue;
             };
-            // Equal digests mean equal entries, which is so for nearly all of them each time.
+            // Fast path for the common case: equal digests mean equal entries.
             if mine.part == theirs.part {
                 continue;
             }
@@ -109,12 +109,13 @@ impl Keys {
 }
 
 impl Catalog {
-    /// A key that the catalog knows, even if it is revoked.
+    /// Returns an access key even if it is revoked, or `None` if it is unknown or cannot be
+    /// decoded.
     pub fn key(&self, id: KeyId) -> Option<&Key> {
         self.keys.0.get(&id)?.key.as_ref()
     }
 
-    /// The keys that were not revoked, by id. Some may have expired.
+    /// Returns the keys that are not revoked, in id order, including expired ones.
     pub fn keys(&self) -> impl Iterator<Item = (KeyId, &Key)> {
         let known = self.keys.0.iter();
         known
@@ -122,7 +123,7 @@ impl Catalog {
             .filter(|(_, key)| !self.has_ended(key))
     }
 
-    /// Whether the key was revoked, or one of the keys with which it was made.
+    /// Returns whether the key is revoked, directly or through a revoked ancestor.
     pub fn has_ended(&self, key: &Key) -> bool {
         if key.is_revoked {
             return true;
@@ -137,8 +138,8 @@ impl Catalog {
         false
     }
 
-    /// The key with which a key was made, the one with which that was made, and so on. A revoked
-    /// key has no maker any more, so the chain ends there.
+    /// Returns the chain of keys that created a key, parent first. The chain stops at a revoked
+    /// key, which no longer records its creator.
     fn makers(&self, made_by: Maker) -> impl Iterator<Item = &Key> {
         let key = |made_by: Maker| match made_by {
             Maker::Key(id) => self.key(id),
@@ -148,7 +149,7 @@ impl Catalog {
         makers.take(MAX_MAKERS)
     }
 
-    /// These keys, the keys that were made with them, those that were made with these, and so on.
+    /// Returns `ids` and all keys created with them, transitively.
     pub fn with_made(&self, ids: impl IntoIterator<Item = KeyId>) -> BTreeSet<KeyId> {
         let mut made: BTreeMap<KeyId, Vec<KeyId>> = BTreeMap::new();
         for (id, key) in self.keys() {
@@ -166,7 +167,8 @@ impl Catalog {
         found
     }
 
-    /// Whether a new key may be made, or an existing one changed, as far as the catalog decides it.
+    /// Checks the catalog's preconditions for creating a key (`created_by` is set) or updating one
+    /// (`None`).
     pub(super) fn may_set_key(
         &self,
         id: KeyId,
@@ -190,11 +192,11 @@ impl Catalog {
         Ok(())
     }
 
-    /// Makes or changes a key: applies the settings in which it differs from the state that was
-    /// `seen`, or from the present one if none is given.
+    /// Creates or updates a key. Applies the settings in which it differs from `base`, or from the
+    /// current state if `base` is `None`.
     pub(super) fn set_key(&mut self, id: KeyId, seen: Option<&Key>, key: &Key) -> Applied {
         let present = self.key(id);
-        // What other nodes have changed since stays.
+        // Preserve concurrent changes to other settings.
         let key = match (present, seen) {
             (Some(present), Some(seen)) => present.with_changes(seen, key),
             _ => key.clone(),
@@ -208,7 +210,7 @@ impl Catalog {
         Applied { created, changed, ..Applied::default() }
     }
 
-    /// Revokes keys for ever. Ids of unknown keys are ignored.
+    /// Revokes keys permanently. Unknown ids are ignored.
     pub(super) fn revoke_keys(
         &mut self,
         ids: &BTreeSet<KeyId>,
@@ -226,8 +228,8 @@ impl Catalog {
         applied
     }
 
-    /// Revokes a key as 0.2 did, which forgot its name: the samples of what that release wrote need
-    /// it.
+    /// Revokes a key and clears its name, as release 0.2 did. Needed to reproduce the format
+    /// samples of that release.
     pub fn revoke_unnamed(&mut self, id: KeyId, now_us: u64) {
         if let Some(key) = self.key(id) {
             let revoked = Key { name: "".into(), ..key.revoked(false, now_us) };
@@ -235,7 +237,7 @@ impl Catalog {
         }
     }
 
-    /// The part of the catalog that concerns these keys, and nothing else.
+    /// Returns a catalog that contains only the given keys.
     pub(super) fn excerpt_of_keys(&self, ids: impl IntoIterator<Item = KeyId>) -> Catalog {
         let known = |id| Some((id, self.keys.0.get(&id)?.clone()));
         Catalog {
@@ -333,7 +335,7 @@ mod tests {
         one.merge(&other);
         let joined = one.key(SHOP).expect("it lives");
         assert_eq!((&*joined.name, joined.expires_us), ("till", Some(9)));
-        // The same on one node, where the second change was made without knowledge of the first.
+        // Both changes also survive on one node, if the second is based on a stale read.
         let mut alone = with_shop();
         set(&mut alone, SHOP, key("till", "read:carts", Maker::Secret)).expect("it lives");
         let late = CatalogChange::SetKey { id: SHOP, key: ending, seen: Some(seen) };
@@ -358,8 +360,8 @@ mod tests {
 
     #[test]
     fn what_is_made_with_a_revoked_key_where_nobody_knows_it_is_dead() {
-        // Keys that may stay were made by the time of the revocation. The helper's keys were made
-        // at 1, and so is this one.
+        // Only keys created no later than the revocation may stay valid. The `apply` helper revokes
+        // at time 1.
         for (keeps_made, made_us, left) in [(false, 1, 0), (true, 1, 2), (true, 2, 0)] {
             let (mut here, mut there) = (with_shop(), with_shop());
             let ids = [SHOP].into();

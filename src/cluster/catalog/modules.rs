@@ -1,4 +1,4 @@
-//! What the catalog says about reconcilers and their modules.
+//! Catalog metadata for reconcilers and their module versions.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -7,31 +7,32 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Digest, Register, Table, TableDefinition};
 
-/// The format version since which modules can be for strict tables only, or be edited.
+/// The format version that introduced strict-only and editable data type modules.
 pub const SINCE_STRICT_TYPES: u32 = 5;
 
-/// The kind of a module, as the module itself says; see `wit/reconciler.wit`.
+/// The kind that a module declares; see `wit/reconciler.wit`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum ModuleKind {
-    /// Folds values that clients write.
+    /// Merges the values that clients write.
     Reconciler,
-    /// Also takes operations; clients never write values.
+    /// Merges states and applies operations. Clients never write values directly.
     DataType,
-    /// Takes operations in strict tables only: its states do not merge. It came with format version
-    /// 5, see [`ReconcilerDefinition::as_known_to`].
+    /// Applies operations in strict tables only, because its states cannot be merged. Introduced in
+    /// format version 5; see [`ReconcilerDefinition::for_format_version`].
     StrictType,
-    /// A data type that also takes changed copies of its view, and is told what their clients had seen. It
-    /// came with format version 5, too.
+    /// A data type that also accepts an edited copy of its view, together with the version that the
+    /// client had read. Introduced in format version 5.
     EditedType,
 }
 
 impl ModuleKind {
-    /// Whether clients send operations instead of values.
+    /// Returns whether clients send operations instead of values.
     pub fn takes_operations(self) -> bool {
         self != ModuleKind::Reconciler
     }
 
-    /// What a module of this kind is called where nodes are too old for it; none if all releases know it.
+    /// Returns the feature name to report if nodes are too old for this module kind, or `None` if
+    /// all releases support it.
     pub(crate) fn novelty(self) -> Option<&'static str> {
         match self {
             ModuleKind::Reconciler | ModuleKind::DataType => None,
@@ -40,7 +41,7 @@ impl ModuleKind {
         }
     }
 
-    /// The kind in words.
+    /// Returns the module kind's human-readable name.
     pub fn in_words(self) -> &'static str {
         match self {
             ModuleKind::Reconciler => "reconciler",
@@ -50,16 +51,16 @@ impl ModuleKind {
     }
 }
 
-/// The result of the law check when a module was uploaded.
+/// The result of checking a module against the merge laws at upload.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Lawfulness {
-    /// No counterexample in this many cases.
+    /// No counterexample was found in `cases` test cases.
     NoCounterexample { cases: u64 },
-    /// The module accepted none of the samples.
+    /// The laws could not be checked, because the module rejected all sample values.
     Unchecked,
-    /// The module broke this law. It was admitted all the same, and is never folded eagerly.
+    /// The module violates `law`. It was accepted anyway, and never merges eagerly.
     Unlawful { law: Arc<str>, counterexample: Arc<str> },
-    /// The module is compiled into the server, whose own tests check these very bytes.
+    /// The module is compiled into the server, whose own tests check the same bytes.
     BuiltIn,
 }
 
@@ -69,23 +70,23 @@ pub struct ModuleInfo {
     pub digest: Digest,
     pub size_bytes: u64,
     pub kind: ModuleKind,
-    /// Whether the module may fold siblings as soon as they meet.
+    /// Whether siblings may be merged as soon as they arise, instead of on read.
     pub eager: bool,
     pub summary: Arc<str>,
     pub version: Arc<str>,
     pub lawfulness: Lawfulness,
-    /// Whether it is compiled into the server.
+    /// Whether the module is compiled into the server.
     pub built_in: bool,
 }
 
 impl ModuleInfo {
-    /// Whether the module folds eagerly, and is not known to break a law.
+    /// Returns whether the module declares eager merging and is not known to violate a merge law.
     pub fn folds_eagerly(&self) -> bool {
         self.eager && !matches!(self.lawfulness, Lawfulness::Unlawful { .. })
     }
 
-    /// Why this module of the reconciler `name` is of no use for a table, and what to do instead;
-    /// none if it is of use.
+    /// Returns why this module of reconciler `name` is incompatible with `table` and a suggested
+    /// fix, or `None` if it is compatible.
     pub fn misfit(&self, name: &str, table: &TableDefinition) -> Option<(String, &'static str)> {
         let advice = match table.is_strict() {
             true => "leave it out, or name a data type, which takes operations",
@@ -98,7 +99,8 @@ impl ModuleInfo {
         Some((format!("{name:?} {why}"), advice))
     }
 
-    /// Why this module is of no use for a table, in words that follow its name; none if it is of use.
+    /// Returns why this module is incompatible with `table`, as a phrase to follow the module's
+    /// name, or `None` if it is compatible.
     pub fn is_useless(&self, table: &TableDefinition) -> Option<&'static str> {
         match self.kind {
             ModuleKind::StrictType if !table.is_strict() => {
@@ -112,7 +114,7 @@ impl ModuleInfo {
     }
 }
 
-/// A reconciler: a name and the digests that it has had, oldest first.
+/// A reconciler's current module digest and its retained module versions, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ReconcilerDefinition {
     pub current: Digest,
@@ -120,14 +122,14 @@ pub struct ReconcilerDefinition {
 }
 
 impl ReconcilerDefinition {
-    /// What the catalog knows of one of the reconciler's digests.
+    /// Returns the module version with `digest`, or `None` if the reconciler does not have it.
     pub fn module(&self, digest: Digest) -> Option<&ModuleInfo> {
         self.modules.iter().find(|module| module.digest == digest)
     }
 
-    /// The definition for releases that know this format version; none if it is none for them. Those
-    /// without strict tables are not told of modules for these: while such releases take part, there
-    /// are only built-in ones, which each node knows by itself.
+    /// Returns the definition without the modules that format `version` cannot represent, or `None`
+    /// if the current module is one of them. Omitting them is safe: while older releases are
+    /// members, all such modules are built in, and each node registers those itself.
     pub fn as_known_to(&self, version: u32) -> Option<Cow<'_, Self>> {
         let is_known =
             |module: &ModuleInfo| module.kind.novelty().is_none() || version >= SINCE_STRICT_TYPES;
@@ -142,14 +144,14 @@ impl ReconcilerDefinition {
 }
 
 impl Catalog {
-    /// The same as [`ModuleKind::novelty`] of the reconciler that a table names.
+    /// Returns the [`ModuleKind::gated_feature`] of any version of the table's reconciler.
     pub(crate) fn novelty_of(&self, table: &TableDefinition) -> Option<&'static str> {
         let reconciler = self.reconcilers.get(table.reconciler.as_ref()?)?;
         let mut modules = reconciler.value.as_ref()?.modules.iter();
         modules.find_map(|module| module.kind.novelty())
     }
 
-    /// Notes the format version that a table needs.
+    /// Raises the minimum format version to the one that `table` and its reconciler require.
     pub(super) fn raise_for(&mut self, table: &TableDefinition) {
         let of_module = self.novelty_of(table).map_or(0, |_| SINCE_STRICT_TYPES);
         self.raise(table.since().max(of_module));
@@ -157,7 +159,8 @@ impl Catalog {
 }
 
 impl Table {
-    /// Whether clients may also write changed copies. In a strict table nobody has an earlier version.
+    /// Returns whether clients may write edited copies of an item's view. Always false for strict
+    /// tables, which keep no earlier versions.
     pub fn is_edited(&self) -> bool {
         let kind = self.module.as_ref().map(|module| module.kind);
         kind == Some(ModuleKind::EditedType) && !self.definition.is_strict()
@@ -165,7 +168,8 @@ impl Table {
 }
 
 impl Register<ReconcilerDefinition> {
-    /// The same of a name; a deletion is known to all.
+    /// Returns the register as format `version` can represent it, or `None` if it cannot. Every
+    /// version can represent a deletion.
     pub(crate) fn as_known_to(
         &self,
         version: u32,

@@ -1,5 +1,5 @@
-//! Compares the catalogs of two nodes part by part: digests show which parts differ, and only those
-//! are sent. A catalog may hold thousands of entries, and a change concerns one.
+//! Compares two catalogs by per-entry digests, so that gossip sends only the entries that differ. A
+//! catalog may have thousands of entries, and a change usually affects one.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -8,14 +8,13 @@ use super::{Catalog, Digest, Entry};
 use crate::access::KeyId;
 use crate::format;
 
-/// The format version since which nodes send catalogs by part.
+/// The format version that introduced sending individual catalog entries.
 const SINCE: u32 = 4;
 
-/// Two hashes for a name: one of its kind and text, one of everything that the catalog knows under
-/// it.
+/// A catalog entry's id (a hash of its kind and name) and a hash of its content.
 pub type PartDigest = (u64, u64);
 
-/// The kinds of names, which their hashes include.
+/// Entry kinds, which are hashed into entry ids.
 const TABLE: &str = "table";
 const RECONCILER: &str = "reconciler";
 const KEY: &str = "key";
@@ -30,22 +29,22 @@ fn id(kind: &str, name: &str) -> u64 {
     short(format!("{kind}\0{name}").as_bytes())
 }
 
-/// The digest of a key.
+/// Computes the digest of an access key's catalog entry.
 pub(super) fn part_of_key(key: KeyId, entry: &Entry) -> PartDigest {
     let bytes = format::encode(entry, SINCE).unwrap_or_default();
     (id(KEY, &key.to_string()), short(&bytes))
 }
 
 impl Catalog {
-    /// A hash of the whole catalog as kinfold 0.1 makes it, by which nodes compare catalogs with
-    /// 0.1. It is 0 once 0.1 may not take part any more, because no node needs it then.
+    /// Returns the catalog hash as kinfold 0.1 computes it, for comparison with 0.1 nodes. Returns
+    /// 0 once the minimum format version excludes 0.1.
     pub fn digest(&self) -> u64 {
         format::encode(self, format::FIRST).map_or(0, |bytes| short(&bytes))
     }
 
-    /// The digests of all parts, ascending.
+    /// Returns the digests of all entries, sorted.
     pub fn part_digests(&self) -> Vec<PartDigest> {
-        // The digests cover a format that all members know, or the members would never agree.
+        // Hash an encoding that all members support; otherwise their digests would never match.
         let version = self.oldest.max(SINCE);
         let tables = self.tables.iter().map(|(name, entry)| {
             entry.digest(version, || {
@@ -64,16 +63,15 @@ impl Catalog {
         parts
     }
 
-    /// A hash of the whole catalog, as releases since 0.2 compare it.
+    /// Returns the hash of the entire catalog that releases since 0.2 compare.
     pub fn whole_digest(&self) -> u64 {
         let whole = (self.oldest, self.part_digests());
         let bytes = postcard::to_stdvec(&whole).expect("numbers encode into memory");
         short(&bytes)
     }
 
-    /// Compares a peer's parts with this catalog's. Returns the ids of the parts that differ or are
-    /// missing at the peer, and of those that differ or are missing here. Both are empty where the
-    /// peer sent none.
+    /// Compares a peer's entry digests with the local ones. Returns the ids of the entries to send
+    /// and of those to fetch. Both sets are empty if the peer sent no digests.
     pub fn compare(&self, theirs: &[PartDigest]) -> (BTreeSet<u64>, BTreeSet<u64>) {
         if theirs.is_empty() {
             return Default::default();
@@ -87,7 +85,7 @@ impl Catalog {
         (ids(&mine, &theirs), ids(&theirs, &mine))
     }
 
-    /// Only the parts with these ids, together with what concerns the whole catalog.
+    /// Returns a catalog with only the entries in `ids`, plus the catalog-wide fields.
     pub fn only(&self, ids: &BTreeSet<u64>) -> Catalog {
         let wanted = |kind: &str, name: &Arc<str>| ids.contains(&id(kind, name));
         let mut parts = self.clone();

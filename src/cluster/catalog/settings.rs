@@ -1,13 +1,15 @@
-//! The settings of a table: all that there is to say about each, in one place.
+//! The single source of truth for table settings.
 //!
-//! A setting is a field of [`TableDefinition`], its default, and an entry of [`SETTINGS`]. These
-//! define the keys of the config file and of `/v1/tables`, with their checks and errors; the flags
-//! of `kinfold table set`; the text of `/openapi.json`; and how a setting is stored and sent. A
-//! test compares what `docs/config.md` says of settings with them. So a new setting takes
+//! A setting consists of a field of [`TableDefinition`], its default, and an entry in [`SETTINGS`].
+//! These determine the keys of the config file and `/v1/tables` with their validation and errors,
+//! the flags of `kinfold table set`, the text of `/openapi.json`, and the stored and wire
+//! encodings. A test checks `docs/config.md` against them.
 //!
-//! 1. a field, a default and an entry here;
-//! 2. `KINFOLD_PIN=1 cargo test -p kinfold-api settings`, which writes that page;
-//! 3. the code that obeys it.
+//! To add a setting:
+//!
+//! 1. Add a field, a default and an entry here.
+//! 2. Run `KINFOLD_PIN=1 cargo test -p kinfold-api settings` to regenerate that page.
+//! 3. Implement the setting.
 
 use std::sync::Arc;
 
@@ -19,15 +21,15 @@ use super::{Digest, Indexes, QuorumSize, TableApi, table_spec, written};
 use crate::access::Limits;
 use crate::format::{self, FIRST};
 
-/// How the value of `restoring` begins while `kinfold table copy` fills the table; the name of the
-/// other table follows, then a comma.
+/// Prefix of the `restoring` setting while `kinfold table copy` populates the table. It is followed
+/// by the source table's name and a comma.
 pub const COPY_OF: &str = "copy of ";
 
-/// How many actors a context keeps by default.
+/// Default limit on the number of actors in a causal context.
 pub const DEFAULT_MAX_ACTORS: u32 = 20;
 
-/// What an operator defines about a table; [`SETTINGS`] says what each setting does. People write
-/// it as JSON and TOML, see `written.rs`; `format/` stores and sends it.
+/// A table's settings, each described in [`SETTINGS`]. The serde implementation is the user-facing
+/// JSON and TOML form; the `format` module defines the stored and wire encodings.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct TableDefinition {
@@ -36,53 +38,55 @@ pub struct TableDefinition {
     pub r: QuorumSize,
     #[serde(with = "written::replicas")]
     pub w: QuorumSize,
-    /// The reconciler's name; with none, clients get the siblings.
+    /// The reconciler's name. If `None`, reads return all siblings.
     #[serde(with = "written::reconciler")]
     pub reconciler: Option<Arc<str>>,
-    /// The digest of the module to fold with, whatever the reconciler's current one is.
+    /// Pins the table to this module version instead of the reconciler's current one.
     #[serde(with = "written::digest", skip_serializing_if = "Option::is_none")]
     pub reconciler_digest: Option<Digest>,
     #[serde(deserialize_with = "written::bytes")]
     pub max_value_bytes: u64,
-    /// None: 16, or 1 when the module calls itself eager.
+    /// Stored siblings are merged when there would be more than this many. Defaults to 16, or 1 for
+    /// an eager module.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fold_above: Option<u32>,
     pub max_siblings: u32,
     pub max_actors: u32,
-    /// Whether only owners count towards quorums.
+    /// Whether only primaries count toward quorums (strict instead of sloppy quorum).
     #[serde(rename = "quorum", with = "written::strict")]
     pub strict: bool,
     pub sort_keys: bool,
     pub check_values: bool,
-    /// How much of the cluster clients may use for the table.
+    /// Cluster-wide rate limits for the table.
     #[serde(skip_serializing_if = "Limits::is_none")]
     pub limits: Limits,
-    /// After how many milliseconds a written value ends, unless the write says otherwise.
+    /// Default TTL in milliseconds, for writes that do not set their own.
     #[serde(with = "written::span", skip_serializing_if = "Option::is_none")]
     pub expire_after: Option<u64>,
-    /// For how many milliseconds every node keeps which items changed.
+    /// Change feed retention in milliseconds. `None` disables the change feed.
     #[serde(with = "written::kept", skip_serializing_if = "Option::is_none")]
     pub changes: Option<u64>,
-    /// The run of a restore that fills the table; clients are refused until it is done.
+    /// Identifies the restore that is populating the table. Client requests are rejected until it
+    /// finishes.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub restoring: Option<Arc<str>>,
-    /// What the table promises about its items; fixed when it is made.
+    /// The table's consistency model, fixed at creation.
     #[serde(skip_serializing_if = "Consistency::is_default")]
     pub consistency: Consistency,
-    /// The table that takes this one's writes by now; clients that write here are told its name.
+    /// The table that replaces this one. Writes are rejected with an error that names it.
     #[serde(with = "written::table", skip_serializing_if = "Option::is_none")]
     pub moved_to: Option<Arc<str>>,
-    /// For how many milliseconds a strict table keeps every change.
+    /// Retention of a strict table's full change history, in milliseconds.
     #[serde(with = "written::history", skip_serializing_if = "Option::is_none")]
     pub history: Option<u64>,
     #[serde(skip_serializing_if = "Indexes::is_empty")]
     pub indexes: Indexes,
     #[serde(skip_serializing_if = "TableApi::is_default")]
     pub api: TableApi,
-    /// What the DynamoDB API knows of its table.
+    /// The schema of a table created through the DynamoDB API.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub schema: Option<Arc<Schema>>,
-    /// Represents a setting of the next release, for tests.
+    /// A placeholder setting that simulates the next release in tests.
     #[cfg(feature = "next-release")]
     #[serde(skip_serializing_if = "Option::is_none")]
     pub next_release: Option<Arc<str>>,
@@ -119,53 +123,53 @@ impl Default for TableDefinition {
     }
 }
 
-/// What the server knows about a setting apart from its field.
+/// Metadata of a table setting.
 #[derive(Debug)]
 pub struct SettingInfo {
-    /// Its key in config files and JSON. The flag has hyphens instead of underscores.
+    /// The setting's key in config files and JSON. Its flag uses hyphens instead of underscores.
     pub name: &'static str,
-    /// The format version since which messages can carry it: [`format::NEWEST`] for a new one.
+    /// The first format version that supports the setting. Use [`format::NEWEST`] for a new
+    /// setting.
     pub since: u32,
     pub kind: Kind,
-    /// What it does, in one line: for the command line, the description of the API and
-    /// the docs.
+    /// One-line description for `--help`, the OpenAPI document and the manual.
     pub help: &'static str,
 }
 
-/// Which values a setting takes.
+/// The type and valid range of a table setting.
 #[derive(Clone, Copy, Debug)]
 pub enum Kind {
-    /// A whole number from 1.
+    /// An integer from 1 to `max`.
     Number { most: u64 },
-    /// A size from 1 byte. `why` is the reason for the limit, which errors give.
+    /// A size from 1 to `max` bytes. Error messages give `reason` for the limit.
     Bytes { most: u64, why: &'static str },
-    /// How many of an item's copies: 1 to `n`, `"quorum"` or `"all"`.
+    /// A number of replicas: 1 to `n`, `"quorum"` or `"all"`.
     Copies,
-    /// True or false.
+    /// A boolean.
     Flag,
-    /// One of these words, of which the first is the default.
+    /// One of the listed keywords. The first is the default.
     Word(&'static [&'static str]),
-    /// Text, such as a name.
+    /// A string, such as a name.
     Text,
     /// The digest of a module.
     Digest,
-    /// Rates by their names; see [`Limits`].
+    /// Rate limits by name; see [`RateLimits`].
     Limits,
-    /// Indexes by their names; see [`Indexes`].
+    /// Secondary indexes by name; see [`Indexes`].
     Indexes,
-    /// A [`Schema`], which people do not write.
+    /// A [`Schema`], which the DynamoDB API sets.
     Schema,
-    /// A length of time, between these two.
+    /// A duration between the given minimum and maximum.
     Span(&'static str, &'static str),
 }
 
-/// Every setting, in the order of the fields.
+/// All table settings, in the field order of [`TableDefinition`].
 pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "n",
         since: FIRST,
-        // As many as a ring keeps of each preference list. `n` may exceed the present number of
-        // nodes.
+        // The maximum is the length of a ring's preference lists. `n` may exceed the current number
+        // of nodes.
         kind: Kind::Number { most: 16 },
         help: "How many copies an item has",
     },
@@ -196,8 +200,8 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "max_value_bytes",
         since: FIRST,
-        // A value travels in one frame, and every node on its way holds it in memory; larger values
-        // belong in an object store.
+        // A value is sent in one frame and buffered in memory by every node on its path. Larger
+        // values belong in an object store.
         kind: Kind::Bytes { most: 16 << 20, why: "a value is held whole" },
         help: "The largest value, like 1MiB",
     },
@@ -217,7 +221,7 @@ pub const SETTINGS: &[SettingInfo] = &[
     SettingInfo {
         name: "max_actors",
         since: FIRST,
-        // Every actor is some 30 bytes in every row, message and token.
+        // Each actor adds about 30 bytes to every row, message and context token.
         kind: Kind::Number { most: 1_000 },
         help: "How many writers an item remembers",
     },
@@ -312,23 +316,22 @@ pub const SETTINGS: &[SettingInfo] = &[
     },
 ];
 
-/// The most siblings of an item, because they are read, shown and folded together.
+/// Upper limit on siblings per item, because they are read, returned and merged together.
 const MAX_SIBLINGS: u64 = 10_000;
 
 impl TableDefinition {
-    /// Whether a read needs every one of several copies, so that it fails when one of their nodes
-    /// is away.
+    /// Returns whether R = N > 1, so that reads fail if any replica is down.
     pub fn reads_need_all(&self) -> bool {
         self.n > 1 && self.r.resolve(self.n) == Some(self.n)
     }
 
-    /// The oldest format version that knows every setting in use.
+    /// Returns the oldest format version that supports every setting in use.
     pub fn since(&self) -> u32 {
         self.needed().map_or(format::FIRST, |(_, since)| since)
     }
 
-    /// The setting in use that the fewest releases know, and the format version since which they
-    /// do; none where every release knows all settings in use.
+    /// Returns the newest non-default setting and the format version that introduced it, or `None`
+    /// if all releases support the definition.
     pub fn needed(&self) -> Option<(Arc<str>, u32)> {
         let defaults = table_spec::to_values(&TableDefinition::default());
         let values = table_spec::to_values(self).into_iter();

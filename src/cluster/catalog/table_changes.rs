@@ -1,24 +1,24 @@
-//! Changes of a table's definition, setting by setting.
+//! Partial updates of table definitions.
 //!
-//! The HTTP API, the command line and the config file all change a few settings of a table and
-//! leave the others as they are. The names of settings are those in
-//! [`SETTINGS`](crate::catalog::settings::SETTINGS); `null` means a setting's default. Promises:
-//! the result of [`apply`] differs from the present definition only in the named settings, and in a
-//! pinned digest, which is dropped with its reconciler; [`edits`] names the settings in which two
-//! definitions differ, and [`apply`] makes the later one from the earlier one with them.
+//! The HTTP API, the CLI and the config file all update some settings of a table and keep the rest.
+//! Setting names are those in [`SETTINGS`](crate::catalog::settings::SETTINGS), and `null` resets a
+//! setting to its default.
+//!
+//! Guarantees: [`apply`] changes only the named settings, except that changing the reconciler also
+//! clears a pinned digest. Applying the [`diff`] of two definitions to the first yields the second.
 
 use serde_json::{Map, Value};
 
 use crate::catalog::table_spec::TableSpecError;
 use crate::catalog::{Consistency, TableDefinition};
 
-/// Settings by their names.
+/// New values for table settings, by name.
 pub type Settings = Map<String, Value>;
 
 const RECONCILER: &str = "reconciler";
 const RECONCILER_DIGEST: &str = "reconciler_digest";
 
-/// The definition with these settings changed.
+/// Returns `current` with `changes` applied, or an error if the result is invalid.
 pub fn apply(
     present: &TableDefinition,
     changes: Settings,
@@ -35,7 +35,7 @@ pub fn apply(
         }
     }
     if !names_digest && merged.get(RECONCILER) != reconciler.as_ref() {
-        // A digest belongs to the reconciler for which it was pinned.
+        // A pinned digest is valid only for its reconciler.
         merged.remove(RECONCILER_DIGEST);
     }
     let is_other = |said| said != present.consistency;
@@ -45,11 +45,11 @@ pub fn apply(
     TableDefinition::from_json(merged)
 }
 
-/// Refuses a name that no setting has. For a `null` value, no later check would.
+/// Rejects an unknown setting name. Needed for `null` values, which later validation never sees.
 fn check_name(key: &str) -> Result<(), TableSpecError> {
     let alone = Settings::from_iter([(key.to_owned(), Value::Null)]);
     match TableDefinition::from_json(alone) {
-        // Most settings do not accept null, and their error says so.
+        // Most settings reject null with a type error, which shows that the name exists.
         Err(TableSpecError::Unreadable { message, .. })
             if !message.starts_with("unknown field") =>
         {
@@ -59,7 +59,7 @@ fn check_name(key: &str) -> Result<(), TableSpecError> {
     }
 }
 
-/// The settings in which the definitions differ, with their later values.
+/// Returns the settings that differ between the definitions, with their values in `after`.
 pub fn edits(before: &TableDefinition, after: &TableDefinition) -> Settings {
     let (before, after) = (before.to_json(), after.to_json());
     let names = before.keys().chain(after.keys());
@@ -68,7 +68,7 @@ pub fn edits(before: &TableDefinition, after: &TableDefinition) -> Settings {
     differ.map(|name| (name.clone(), now(name))).collect()
 }
 
-/// The differences for people: `w: "quorum" → 1`.
+/// Formats the differences between two definitions for display, such as `w: "quorum" → 1`.
 pub fn tell(before: &TableDefinition, after: &TableDefinition) -> String {
     let was = before.to_json();
     let told = edits(before, after).into_iter().map(|(name, now)| {

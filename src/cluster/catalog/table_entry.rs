@@ -1,5 +1,4 @@
-//! A table as the catalog holds it: the entry that travels, and the definition that follows from
-//! its settings.
+//! A table's catalog entry, together with the definition decoded from its settings.
 
 use std::fmt;
 use std::sync::{Arc, OnceLock};
@@ -10,22 +9,22 @@ use super::table_spec;
 use super::{Births, Digest, TableDefinition};
 use crate::format;
 
-/// The two settings that together say which module folds.
+/// The two settings that together select a table's merge module.
 const NAME_A_MODULE: [&str; 2] = ["reconciler", "reconciler_digest"];
 
-/// An entry and its meaning. The definition follows from the entry, and never changes without it.
+/// A table's catalog entry and the definition decoded from it, which always change together.
 ///
-/// Copies of a catalog share their tables, and each table keeps its digest. Otherwise every change of one
-/// table would copy and hash all others several times.
+/// Entries are shared copy-on-write between catalog clones and cache their digest. Otherwise each
+/// change to one table would copy and hash all the others several times.
 #[derive(Clone, PartialEq, Eq)]
 pub struct TableEntry(Arc<Shared>);
 
 #[derive(Clone)]
 struct Shared {
     entry: Entry,
-    /// None: deleted.
+    /// The decoded definition, or `None` if the table was dropped.
     definition: Option<TableDefinition>,
-    /// The digest that was asked for first, with the format version that it covers.
+    /// The first digest computed, with the format version that it was computed for.
     digest: OnceLock<(u32, PartDigest)>,
 }
 
@@ -47,11 +46,12 @@ impl fmt::Debug for TableEntry {
 }
 
 impl TableEntry {
-    /// A table in its `generation`th life, as its `version`th change left it.
+    /// Creates an entry with the given generation and version. A `definition` of `None` marks a
+    /// dropped table.
     pub(crate) fn new(generation: u64, version: u64, definition: Option<TableDefinition>) -> Self {
         let values = definition.as_ref().map(table_spec::to_values);
         let values = values.into_iter().flatten().filter(|(name, value)| {
-            // As 0.1 would write them: see `to_values`.
+            // Keep null values only for the settings that release 0.1 writes; see `to_values`.
             &**value != "null" || table_spec::since(name) == Some(format::FIRST)
         });
         let mut entry = Entry::new(generation, version, values);
@@ -64,14 +64,15 @@ impl TableEntry {
         TableEntry(Arc::new(Shared { entry, definition, digest }))
     }
 
-    /// The only way to change a table: other catalogs keep what they have, and the digest is made anew.
+    /// Returns the data for modification, cloning it if shared and clearing the cached digest. All
+    /// mutations must use this method.
     fn edit(&mut self) -> &mut Shared {
         let shared = Arc::make_mut(&mut self.0);
         shared.digest.take();
         shared
     }
 
-    /// The table's digest in this format version, which `make` gives if it is not known.
+    /// Returns the entry's digest for format `version`, calling `compute` if it is not cached.
     pub(super) fn digest(&self, version: u32, make: impl Fn() -> PartDigest) -> PartDigest {
         match self.0.digest.get_or_init(|| (version, make())) {
             (covered, digest) if *covered == version => *digest,
@@ -87,15 +88,16 @@ impl TableEntry {
         self.0.definition.as_ref()
     }
 
-    /// Changes only the settings in which the definition differs from the one that was `seen`, or
-    /// from the present one if none is given.
+    /// Updates the settings in which `definition` differs from `base`, or from the current
+    /// definition if `base` is `None`.
     pub(super) fn set(&mut self, seen: Option<&TableDefinition>, definition: &TableDefinition) {
         let table = self.edit();
         let mut values = table_spec::to_values(definition);
         if let (Some(known), Some(settings)) = (&table.definition, &mut table.entry.settings) {
             let before = table_spec::to_values(seen.unwrap_or(known));
             let is_new = |value: &NamedValue| !before.contains(value);
-            // A digest belongs to a certain reconciler, so a change of either setting sets both.
+            // A pinned digest is valid only for its reconciler, so changing either setting writes
+            // both.
             let of_module = |value: &NamedValue| NAME_A_MODULE.contains(&&*value.0);
             let module = values.iter().any(|value| is_new(value) && of_module(value));
             if module {
@@ -112,7 +114,8 @@ impl TableEntry {
         }
     }
 
-    /// Keeps only the settings that are `known`: the sender of the entry could not set the others.
+    /// Keeps only the settings that the entry's sender supports, since it cannot have set the
+    /// others.
     pub(crate) fn keep(&mut self, known: impl Fn(&str) -> bool) {
         if let Some(settings) = &mut self.edit().entry.settings {
             settings.retain(|name, _| known(name));
@@ -145,9 +148,9 @@ impl From<Entry> for TableEntry {
     }
 }
 
-/// The number of a new table's first life. A restored table was another table in the cluster of its
-/// backup, perhaps with the same name. A different number keeps clients' contexts of those items
-/// from counting for these.
+/// Returns the first generation of a new table. A restored table gets one derived from the restore
+/// id, because the source cluster may have had a table of the same name, and clients' causal
+/// contexts from that table must not be valid for this one.
 pub(super) fn first_life(definition: &TableDefinition) -> u64 {
     match &definition.restoring {
         None => 1,

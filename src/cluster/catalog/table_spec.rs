@@ -1,8 +1,8 @@
-//! A table's definition as people write it: in the config file and over HTTP.
+//! Parses and validates table definitions from the config file and the HTTP API.
 //!
-//! Promises: every key has a default, an unknown key is an error, every error names its key, and
-//! [`TableDefinition::from_json`] reads the output of [`TableDefinition::to_json`] as the same
-//! definition. [`settings`](super::settings) lists the settings.
+//! Guarantees: every key has a default, unknown keys are errors, every error names its key, and
+//! definitions round-trip through [`TableDefinition::to_json`] and [`TableDefinition::from_json`].
+//! [`settings`](super::settings) lists the settings.
 
 use std::sync::Arc;
 
@@ -15,22 +15,22 @@ use super::table_entry::NamedValue;
 use super::{MAX_NAME_BYTES, QuorumSize, TableDefinition};
 use crate::format;
 
-/// The value for a table without a reconciler.
+/// The value of the `reconciler` setting for a table without a reconciler.
 pub const NO_RECONCILER: &str = "none";
-/// The rule of [`is_name`] in words.
+/// Describes the rule of [`is_valid_name`] in error messages.
 pub const NAME_RULE: &str = "1..=128 letters, digits, dots, hyphens and underscores";
 
-/// The format version since which messages can carry a setting; none for a setting that this
-/// release does not know.
+/// Returns the first format version that supports `setting`, or `None` if this release does not
+/// know it.
 pub fn since(setting: &str) -> Option<u32> {
     let known = SETTINGS.iter().find(|known| known.name == setting);
     known.map(|known| known.since)
 }
 
-/// Every setting of a definition by name, as JSON; `null` where it has no value.
+/// Returns every setting of a definition as a name and a JSON value, with `null` for unset ones.
 ///
-/// A setting that came after 0.1 is also `null` where it has its default: 0.1 does not write it,
-/// and that must not count as another value.
+/// A setting added after 0.1 is also `null` if it has its default value. Release 0.1 omits such
+/// settings, and that must not count as a difference.
 pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
     let mut said = definition.to_json();
     let defaults = TableDefinition::default().to_json();
@@ -43,11 +43,11 @@ pub(super) fn to_values(definition: &TableDefinition) -> Vec<NamedValue> {
     values.collect()
 }
 
-/// The definition that follows from settings.
+/// Decodes a table definition from catalog settings.
 ///
-/// This never fails, because the nodes have agreed on the settings already. An unreadable value
-/// counts as the default. If two changes at once led to an impossible combination (an `r` above
-/// `n`), the nearest possible one applies.
+/// This cannot fail, because the settings are already replicated. An unparsable value falls back to
+/// its default. If concurrent changes produced an invalid combination, such as `r` above `n`, the
+/// values are clamped.
 pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
     let values = settings.iter().filter(|(name, _)| since(name).is_some());
     let mut said: Map<String, Value> = values
@@ -56,7 +56,7 @@ pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
     let definition = loop {
         match read(said.clone()) {
             Ok(definition) => break definition,
-            // Each round removes one unreadable setting.
+            // Each iteration removes one unparsable setting.
             Err(TableSpecError::Unreadable { key, .. }) if said.remove(&key).is_some() => {}
             Err(_) => break TableDefinition::default(),
         }
@@ -64,7 +64,7 @@ pub(super) fn from_settings(settings: &Settings) -> TableDefinition {
     nearest_possible(definition)
 }
 
-/// The definition without the settings that a node of 0.1 does not know.
+/// Returns the definition without the settings that release 0.1 does not support.
 pub fn as_first_known(definition: &TableDefinition) -> TableDefinition {
     let mut values = to_values(definition);
     values.retain(|(name, _)| since(name) == Some(format::FIRST));
@@ -76,23 +76,23 @@ fn parsed(json: &str) -> Option<Value> {
     value.filter(|value: &Value| !value.is_null())
 }
 
-/// Whether a table or reconciler may be called this.
+/// Returns whether `name` is a valid table or reconciler name.
 pub fn is_name(name: &str) -> bool {
     name.len() <= MAX_NAME_BYTES && is_long_name(name)
 }
 
-/// Whether an index, or a table of the DynamoDB API, may be called this: they take up to 255 bytes.
+/// Returns whether `name` is valid for an index or a DynamoDB table, which allow up to 255 bytes.
 pub fn is_long_name(name: &str) -> bool {
     (1..=255).contains(&name.len())
         && name
             .bytes()
             .all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
-        // Clients and proxies resolve these two in paths.
+        // Clients and proxies normalize `.` and `..` in URL paths.
         && name != "."
         && name != ".."
 }
 
-/// How many replicas, as written: a number, `quorum` or `all`.
+/// Parses a quorum size: a number, `quorum` or `all`. Returns `None` for anything else.
 pub fn quorum_size(text: &str) -> Option<QuorumSize> {
     match text {
         "quorum" => Some(QuorumSize::Quorum),
@@ -104,12 +104,12 @@ pub fn quorum_size(text: &str) -> Option<QuorumSize> {
     }
 }
 
-/// Why a definition is refused. The text begins with the key.
+/// A validation error in a table definition. The message starts with the setting's key.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum TableSpecError {
     #[error("{key}: {message}")]
     Unreadable { key: String, message: String },
-    /// `range` is text, because some ranges are more than two numbers.
+    /// A numeric setting is out of range. `range` is text, because some ranges need an explanation.
     #[error("{key}: {given} is not in {range}")]
     OutOfRange { key: &'static str, given: u64, range: String },
     #[error("reconciler: {name:?} is no name; one has {NAME_RULE}")]
@@ -123,8 +123,8 @@ pub enum TableSpecError {
     ConsistencyFixed { present: &'static str },
 }
 
-/// Reads a JSON object, whose values may still be out of range. The error of serde does not name
-/// the key of a wrong value, so this looks for the key when there is an error.
+/// Deserializes a definition without range checks. Serde errors do not name the offending key, so
+/// on failure each key is retried alone to find it.
 fn read(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
     let whole = match serde_json::from_value(Value::Object(object.clone())) {
         Ok(definition) => return Ok(definition),
@@ -137,11 +137,11 @@ fn read(object: Map<String, Value>) -> Result<TableDefinition, TableSpecError> {
             return Err(TableSpecError::Unreadable { key, message });
         }
     }
-    // Every key is valid on its own, and a map never repeats keys.
+    // Should be unreachable: every key is valid alone, and a map has no duplicate keys.
     Err(TableSpecError::Unreadable { key: "table".into(), message: whole.to_string() })
 }
 
-/// The value and the largest allowed value of a setting that is a number; none for other settings.
+/// Returns a numeric setting's value and maximum, or `None` if it is unset or not numeric.
 fn number(setting: &SettingInfo, said: &Map<String, Value>) -> Option<(u64, u64)> {
     let most = match setting.kind {
         Kind::Number { most } | Kind::Bytes { most, .. } => most,
@@ -152,14 +152,14 @@ fn number(setting: &SettingInfo, said: &Map<String, Value>) -> Option<(u64, u64)
     Some((said.get(setting.name)?.as_u64()?, most))
 }
 
-/// The definition with every number moved into the range that [`TableDefinition::check`] allows.
+/// Clamps every numeric setting to the range that [`TableDefinition::validate`] allows.
 fn nearest_possible(definition: TableDefinition) -> TableDefinition {
     let definition = match definition.schema.clone() {
         Some(schema) => definition.with_schema(schema),
         None => definition,
     };
     let mut said = definition.settled().to_json();
-    // `n` comes before the settings that it limits.
+    // `n` is clamped first, because it is the upper bound of `r` and `w`.
     for setting in SETTINGS {
         if let Some((given, most)) = number(setting, &said) {
             said.insert(setting.name.to_owned(), given.clamp(1, most).into());
@@ -176,17 +176,18 @@ fn nearest_possible(definition: TableDefinition) -> TableDefinition {
 }
 
 impl TableDefinition {
-    /// Reads a JSON object, and checks it.
+    /// Parses and validates a table definition.
     ///
     /// # Errors
-    /// Names the first key that is wrong.
+    ///
+    /// Returns an error that names the first invalid key.
     pub fn from_json(object: Map<String, Value>) -> Result<Self, TableSpecError> {
         let definition = read(object)?;
         definition.check()?;
         Ok(definition.settled())
     }
 
-    /// The JSON object that [`Self::from_json`] takes.
+    /// Serializes the definition to the JSON object that [`Self::from_json`] accepts.
     pub fn to_json(&self) -> Map<String, Value> {
         let mut all = self.all_as_json();
         if self.is_strict() {
@@ -195,7 +196,7 @@ impl TableDefinition {
         all
     }
 
-    /// Every setting, whether or not it means something in this table.
+    /// Serializes the definition, including settings that do not apply to its consistency model.
     pub(super) fn all_as_json(&self) -> Map<String, Value> {
         match serde_json::to_value(self) {
             Ok(Value::Object(object)) => object,
@@ -203,11 +204,12 @@ impl TableDefinition {
         }
     }
 
-    /// Checks the settings and how they fit together. The catalog checks whether the reconciler
-    /// exists.
+    /// Validates the settings and their combination. The catalog checks separately that the
+    /// reconciler exists.
     ///
     /// # Errors
-    /// Names the first key that is wrong.
+    ///
+    /// Returns an error that names the first invalid key.
     pub fn check(&self) -> Result<(), TableSpecError> {
         let said = self.to_json();
         for setting in SETTINGS {

@@ -1,4 +1,4 @@
-//! Tests catalogs that merge, change and forget.
+//! Tests catalog changes, merging, version eviction and compatibility with older releases.
 
 use std::collections::BTreeSet;
 
@@ -39,7 +39,7 @@ fn a_table_made_again_is_another_table() {
     let second = catalog.resolve()["carts"].id;
     assert_ne!(first, second);
     assert!(!catalog.merge(&old), "an old life does not come back");
-    // Two nodes that make the same table at once make one table.
+    // Two nodes that create the same table concurrently get the same table id.
     let mut elsewhere = Catalog::default();
     elsewhere.set_table("carts", definition(5));
     assert_eq!(elsewhere.resolve()["carts"].id, first);
@@ -166,7 +166,7 @@ fn a_reconciler_is_deleted_only_when_nobody_names_it() {
     assert_eq!(catalog.history("mine").count(), 0);
     assert_eq!(catalog.apply(&delete, &stamp(6)), Err(ChangeRefused::NoSuchReconciler));
 
-    // An older state does not bring it back, in either order.
+    // Merging with an older catalog does not resurrect the reconciler, in either order.
     let mut merged = catalog.clone();
     assert!(!merged.merge(&before));
     let mut other_way = before.clone();
@@ -174,7 +174,7 @@ fn a_reconciler_is_deleted_only_when_nobody_names_it() {
     assert_eq!(other_way.reconciler("mine"), None);
     assert_eq!(other_way.history("mine").count(), 0);
 
-    // Meanwhile another node, which did not know of the change, pointed a table at it.
+    // Another node concurrently creates a table that uses the deleted reconciler.
     let mut elsewhere = before;
     elsewhere.apply(&set_to("u", table("mine", None)), &stamp(7)).unwrap();
     merged.merge(&elsewhere);
@@ -242,7 +242,7 @@ fn two_catalogs_find_what_differs_and_send_no_more() {
     upload(&mut b, "mine", "two", 2);
     assert_ne!(a.whole_digest(), b.whole_digest());
 
-    // What b does with the digests of a's parts, and a with b's answer.
+    // Simulate a gossip exchange: b compares a's digests, then both merge the differing entries.
     let (better, lacking) = b.compare(&a.part_digests());
     assert_eq!((better.len(), lacking.len()), (3, 2));
     let sent = b.only(&better);
@@ -262,7 +262,7 @@ fn changes_to_different_settings_both_survive_a_pin_and_its_reconciler_stay_toge
     let mut a = Catalog::default();
     a.set_table("t", table("mine", Some("one")));
     let mut b = a.clone();
-    // One node gives the table another reconciler, the other one pins a digest of the old one.
+    // One node changes the table's reconciler while the other pins a version of the old one.
     a.set_table("t", table("other", None));
     b.set_table("t", table("mine", Some("two")));
     let mut more = b.table("t").cloned().unwrap();
@@ -293,7 +293,7 @@ fn a_node_of_0_1_takes_what_later_ones_agreed_on() {
     };
     let mut both = a.clone();
     both.merge(&b);
-    // 0.1 takes the definition with the highest version.
+    // Release 0.1 adopts the definition with the highest version.
     assert!(whole(&both) > whole(&a) && whole(&both) > whole(&b));
     assert!(both.table("t").is_some_and(|table| table.strict && table.n == 4));
 }
@@ -345,7 +345,7 @@ fn earlier_releases_are_not_told_of_built_in_modules_for_strict_tables() {
     let bytes = format::encode(&knows_more, SINCE_STRICT_TYPES).unwrap();
     assert_eq!(format::decode::<Catalog>(&bytes, SINCE_STRICT_TYPES).unwrap(), knows_more);
 
-    // An uploaded one would be lost to them, so they cannot take part any more.
+    // An uploaded strict-only module cannot be omitted, so it raises the minimum format version.
     let name = Arc::from("purse");
     let module = strict_type("purse");
     let change = CatalogChange::SetReconciler { name, module };

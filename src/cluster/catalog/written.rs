@@ -1,6 +1,6 @@
-//! How people write the values of settings, where that differs from serde's form.
+//! Serde adapters (`#[serde(with = …)]`) for the user-facing syntax of table settings.
 //!
-//! Promises: every written value can be read again. Each module is for `#[serde(with = …)]`.
+//! Guarantees: every serialized value can be deserialized again.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -15,12 +15,12 @@ use super::table_spec::{NAME_RULE, NO_RECONCILER, is_name, quorum_size};
 use super::{Digest, QuorumSize};
 use crate::expiry::{self, MAX_EXPIRE_AFTER_MS, MIN_EXPIRE_AFTER_MS};
 
-/// The shortest and longest time for which changes are kept, in milliseconds: less than a minute is
-/// over before a reader has come back, and after a month it is quicker to list the table.
+/// Bounds of the change feed retention. Below a minute, changes expire before a reader can
+/// reconnect; beyond a month, scanning the table is faster.
 const MIN_KEPT_MS: u64 = 60_000;
 const MAX_KEPT_MS: u64 = 30 * 24 * 3_600_000;
 
-/// Takes an integer or what a text parses to.
+/// A serde visitor that accepts either an integer or a string.
 struct NumberOr<T> {
     expecting: &'static str,
     number: fn(u64) -> Option<T>,
@@ -50,7 +50,7 @@ impl<T> de::Visitor<'_> for NumberOr<T> {
     }
 }
 
-/// How many copies: an integer, `"quorum"` or `"all"`.
+/// Serde adapter for a quorum size: an integer, `"quorum"` or `"all"`.
 pub(super) mod replicas {
     use super::*;
 
@@ -71,7 +71,8 @@ pub(super) mod replicas {
     }
 }
 
-/// The name of a table; an empty text is none, which command lines can say.
+/// Serde adapter for an optional table name. An empty string means `None`, so that a flag can clear
+/// the setting.
 pub(super) mod table {
     use super::*;
 
@@ -95,7 +96,8 @@ pub(super) mod table {
     }
 }
 
-/// A number of bytes: an integer, or text with a unit. It is shown as an integer.
+/// Deserializes a byte count from an integer or a string with a unit. It is serialized as an
+/// integer.
 pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D::Error> {
     deserializer.deserialize_any(NumberOr {
         expecting: "a number of bytes, or text with a unit such as \"1MiB\"",
@@ -104,7 +106,7 @@ pub(super) fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<u64, D
     })
 }
 
-/// A reconciler's name, or `"none"`.
+/// Serde adapter for an optional reconciler name, with `"none"` for `None`.
 pub(super) mod reconciler {
     use super::*;
 
@@ -123,7 +125,8 @@ pub(super) mod reconciler {
     }
 }
 
-/// A span of time from a second to a hundred years, in milliseconds: text with a unit.
+/// Serde adapter for a duration from 1 second to 100 years: a string with a unit, held as
+/// milliseconds.
 pub(super) mod span {
     use super::*;
 
@@ -139,7 +142,8 @@ pub(super) mod span {
         read(deserializer, &allowed, advice)
     }
 
-    /// Reads a length of time within these bounds. The error for any other one gives the advice.
+    /// Deserializes a duration in the `allowed` range, or `None` for `"never"`. Errors include
+    /// `advice`.
     pub fn read<'de, D: Deserializer<'de>>(
         deserializer: D,
         allowed: &RangeInclusive<u64>,
@@ -160,7 +164,7 @@ pub(super) mod span {
     }
 }
 
-/// For how long changes are kept, in milliseconds: text with a unit.
+/// Serde adapter for the change feed retention: a string with a unit, held as milliseconds.
 pub(super) mod kept {
     pub use super::span::serialize;
     use super::*;
@@ -173,12 +177,12 @@ pub(super) mod kept {
     }
 }
 
-/// For how long a history is kept, in milliseconds: text with a unit.
+/// Serde adapter for the history retention: a string with a unit, held as milliseconds.
 pub(super) mod history {
     pub use super::span::serialize;
     use super::*;
 
-    /// Five weeks, as in DynamoDB.
+    /// Maximum history retention: 35 days, as in DynamoDB.
     const MAX_MS: u64 = 35 * 24 * 3_600_000;
 
     pub fn deserialize<'de, D: Deserializer<'de>>(
@@ -189,7 +193,7 @@ pub(super) mod history {
     }
 }
 
-/// A digest as text.
+/// Serde adapter for a module digest as a string.
 pub(super) mod digest {
     use super::*;
 
@@ -209,7 +213,7 @@ pub(super) mod digest {
     }
 }
 
-/// Whether a quorum is strict: `"sloppy"` or `"strict"`.
+/// Serde adapter for the quorum kind: `"sloppy"` (false) or `"strict"` (true).
 pub(super) mod strict {
     use super::*;
 

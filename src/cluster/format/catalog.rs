@@ -1,10 +1,10 @@
-//! The catalog in its stored and sent form.
+//! The disk and wire encoding of the catalog.
 //!
-//! Version 3, of kinfold 0.1: three maps, with a table's definition by position. Nodes of 0.1
-//! compare catalogs by a hash over exactly these bytes.
+//! Version 3 (kinfold 0.1) has three maps, with table definitions encoded positionally. Nodes
+//! running 0.1 compare catalogs by a hash of exactly these bytes.
 //!
-//! Version 4: each table is an [`Entry`], with its settings by name and the change that set each;
-//! so is each key; and the catalog says which releases may take part.
+//! In version 4, each table and access key is an [`CatalogEntry`] with named, individually
+//! versioned settings, and the catalog includes the minimum format version.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -21,7 +21,7 @@ type ByName<T> = BTreeMap<Arc<str>, T>;
 type Reconcilers = ByName<Register<ReconcilerDefinition>>;
 type KnownReconcilers<'a> = BTreeMap<&'a Arc<str>, Register<Cow<'a, ReconcilerDefinition>>>;
 
-/// What the reader of the version that is written knows of the reconcilers.
+/// Returns the reconcilers that the format version being written can represent.
 fn known(reconcilers: &Reconcilers) -> KnownReconcilers<'_> {
     let all = reconcilers.iter();
     all.filter_map(|(name, register)| Some((name, register.as_known_to(super::spoken())?)))
@@ -44,7 +44,7 @@ struct Catalog4<'a> {
     keys: &'a Keys,
 }
 
-/// The form in which either version is read.
+/// The fields common to both catalog versions, generic over the table encoding.
 #[derive(Deserialize)]
 struct Read<T> {
     tables: ByName<T>,
@@ -79,7 +79,7 @@ impl From<Register<Definition3>> for TableEntry {
     fn from(register: Register<Definition3>) -> Self {
         let definition = register.value.map(Into::into);
         let mut table = TableEntry::new(register.generation, register.version, definition);
-        // 0.1 does not write settings that it does not know.
+        // Release 0.1 did not write the newer settings, so do not record them as set.
         table.keep(|name| table_spec::since(name) == Some(super::FIRST));
         table
     }
@@ -100,7 +100,8 @@ impl Serialize for Catalog {
             .serialize(serializer);
         }
         if self.oldest > super::FIRST {
-            // The writer throws these bytes away, so the tables need not be laid out.
+            // The catalog needs a newer format. The encoder discards this output, so skip the
+            // tables.
             super::lacks(self.oldest);
             return serializer.serialize_unit();
         }

@@ -1,8 +1,8 @@
-//! A table's definition in the layout of kinfold 0.1: by position.
+//! The positional encoding of table definitions used by kinfold 0.1.
 //!
-//! Since version 4, definitions travel by the names of their settings, see
-//! [`Entry`](crate::catalog::Entry). This layout stays, because clusters in which a node of 0.1 may
-//! take part store and compare definitions in it.
+//! Since format version 4, settings are encoded by name; see
+//! [`CatalogEntry`](crate::catalog::CatalogEntry). Clusters that may still include 0.1 nodes store
+//! and compare definitions in this older encoding.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::catalog::{Digest, QuorumSize, TableDefinition};
 
-/// The definition, in version 3.
+/// A table definition in format version 3.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Definition3 {
     n: u32,
@@ -27,8 +27,8 @@ pub struct Definition3 {
 }
 
 impl From<&TableDefinition> for Definition3 {
-    /// A later setting has no place in this layout. If one is in use, that is noted
-    /// ([`super::lacks`]), and the writer chooses a later version.
+    /// Converts to format version 3. If a newer setting is in use, reports it with
+    /// [`super::require_version`], so that the encoder chooses a later version.
     fn from(definition: &TableDefinition) -> Self {
         let laid_out = Definition3 {
             n: definition.n,

@@ -1,5 +1,4 @@
-//! The stored and sent forms of what a cluster agrees on, by version: see
-//! [`kinfold_causality::format`].
+//! Versioned disk and wire encodings of cluster metadata; see [`kinfold_causality::format`].
 
 pub mod catalog;
 pub mod definition;

@@ -1,13 +1,13 @@
-//! The records that a node keeps about itself: what it knows by gossip, and what the config file
-//! said about tables.
+//! Encodes a node's local metadata records: the membership state, and the table definitions last
+//! read from the config file.
 //!
-//! The membership record begins with the version in which it is written: the oldest that may still
-//! take part in the cluster. So an older release can open a directory for exactly as long as it
-//! could join the cluster, and refuses it with an explanation afterwards.
+//! The membership record starts with its format version, which is the cluster's minimum format
+//! version. An older release can therefore open a data directory exactly as long as it could join
+//! the cluster, and rejects it with an explanation afterwards.
 //!
-//! 0.1 wrote the config file's tables without a version, as a map by position. A record that 0.1
-//! cannot express begins with an empty map, which is one zero, and continues with the version and
-//! the tables as JSON.
+//! Release 0.1 wrote the config file's tables as an unversioned map of positional definitions. A
+//! record that 0.1 cannot represent starts with an empty map (one zero byte), followed by the
+//! version and the tables as JSON.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +17,10 @@ use super::definition::Definition3;
 use crate::catalog::TableDefinition;
 use crate::membership::Persisted;
 
-/// The membership record's version before 0.1, whose catalog ended without histories.
+/// The pre-0.1 version of the membership record, whose catalog had no reconciler histories.
 const WITHOUT_HISTORIES: u8 = 2;
 
-/// Why bytes are not a membership record that this build reads.
+/// An error from decoding a membership record.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RecordError {
     #[error(
@@ -37,7 +37,7 @@ pub enum RecordError {
     Damaged,
 }
 
-/// The bytes of the membership record.
+/// Encodes the membership record in the oldest format version that the cluster allows.
 pub fn write_membership(persisted: &Persisted) -> Vec<u8> {
     let (version, encoded) = super::encode_oldest(persisted, persisted.catalog.oldest());
     let mut bytes = vec![u8::try_from(version).expect("there are few versions")];
@@ -45,16 +45,17 @@ pub fn write_membership(persisted: &Persisted) -> Vec<u8> {
     bytes
 }
 
-/// Reads a membership record.
+/// Decodes a membership record.
 ///
 /// # Errors
-/// Says what to do, if the record is not of a release that this one knows.
+///
+/// Fails if the record is corrupt or its version is unsupported. The message includes the remedy.
 pub fn read_membership(bytes: &[u8]) -> Result<Persisted, RecordError> {
     let (&version, rest) = bytes.split_first().ok_or(RecordError::Damaged)?;
     match u32::from(version) {
         0 => Err(RecordError::Damaged),
         _ if version == WITHOUT_HISTORIES => {
-            // The catalog comes last, and its histories at its end: an empty map is one zero.
+            // The histories are the record's last field, so append an empty map (one zero byte).
             read_persisted(&[rest, &[0]].concat(), super::FIRST)
         }
         known @ super::FIRST..=super::NEWEST => read_persisted(rest, known),
@@ -64,18 +65,18 @@ pub fn read_membership(bytes: &[u8]) -> Result<Persisted, RecordError> {
 }
 
 fn read_persisted(bytes: &[u8], version: u32) -> Result<Persisted, RecordError> {
-    // Each start adds one to the incarnation. A record that leaves no number for it was never
-    // written by a node; accepting it would begin the count again.
+    // Each start increments the incarnation, so a valid record never has the maximum value.
+    // Accepting it would wrap the counter.
     super::decode(bytes, version)
         .ok()
         .filter(|persisted: &Persisted| persisted.incarnation < u64::MAX)
         .ok_or(RecordError::Damaged)
 }
 
-/// What a config file says about tables.
+/// The table definitions in a config file, by name.
 pub type ConfigTables = BTreeMap<String, TableDefinition>;
 
-/// The bytes of the record with what the config file said.
+/// Encodes the record of the config file's table definitions.
 pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
     let by_position = || {
         let tables = tables.iter();
@@ -98,10 +99,11 @@ pub fn write_config_tables(tables: &ConfigTables) -> Vec<u8> {
     })
 }
 
-/// Reads the record with what the config file said.
+/// Decodes the record of the config file's table definitions.
 ///
 /// # Errors
-/// Says in words what is wrong with it.
+///
+/// Returns a message if the record is malformed or from a newer release.
 pub fn read_config_tables(bytes: &[u8]) -> Result<ConfigTables, String> {
     let [0, version, json @ ..] = bytes else {
         let read: BTreeMap<String, Definition3> =

@@ -1,24 +1,24 @@
-//! Leads: which holder of each partition comes first.
+//! Balances which replica comes first in each partition's preference order.
 //!
-//! Promises: a node comes first in `1/replicas` of the partitions that it holds, rounded up or
-//! down, and a lead that can stay stays. Rotating by the partition's number would be even only on
-//! average: with 8 partitions a node, one node in twenty would come first nowhere.
+//! Guarantees: each node is first for `1/replicas` of its partitions, rounded up or down, and a
+//! partition keeps its first replica where possible. Rotating by partition number would balance
+//! only on average: with 8 partitions per node, one node in twenty would never be first.
 //!
-//! Leads pass along the shortest chain of partitions from a node with too many, or to a node with
-//! too few. As with places (see `repair`), the chain exists because whole numbers of leads are
-//! possible: a node that led each of its partitions for `1/replicas` would lead exactly its share.
-//! The direction in which a share is rounded must stay open, though: where few partitions connect a
-//! group of nodes to the others, the group has as many leads as it has partitions.
+//! First positions are transferred along shortest augmenting paths, from nodes with too many or to
+//! nodes with too few. As in `rebalance`, such a path exists because a fractional solution does:
+//! each node could be first for `1/replicas` of each of its partitions. The rounding direction
+//! cannot be fixed in advance, however: a set of nodes that shares few partitions with the rest
+//! must take as many first positions as it has partitions.
 //!
-//! This does not move data: which nodes hold a partition is decided before.
+//! This step moves no data, because the replica sets are already decided.
 
 use std::collections::VecDeque;
 
 use super::repair::NOBODY;
 use super::shares::IdealLayout;
 
-/// Puts each partition's holders in the order of preference: ascending, rotated until its lead
-/// comes first. `present` are the leads of the present layout.
+/// Puts each partition's replicas in preference order: sorted, then rotated so that the chosen
+/// first replica is at the front. `current_firsts` are those of the current layout.
 pub(super) fn order(plan: &IdealLayout, mut holders: Vec<u16>, present: Vec<u16>) -> Vec<u16> {
     let mut leads = Leads::new(plan, &holders, present);
     leads.even_out();
@@ -33,12 +33,12 @@ pub(super) fn order(plan: &IdealLayout, mut holders: Vec<u16>, present: Vec<u16>
 struct Leads<'a> {
     each: usize,
     holders: &'a [u16],
-    /// The lead of each partition.
+    /// The first replica of each partition.
     lead: Vec<u16>,
-    /// The partitions that each node leads.
+    /// For each node, the partitions in which it is first.
     partitions: Vec<Vec<u32>>,
     led: Vec<u32>,
-    /// How many partitions each node holds.
+    /// Number of replicas on each node.
     held: Vec<u32>,
 }
 
@@ -75,7 +75,7 @@ impl<'a> Leads<'a> {
         Leads { each, holders, lead, partitions, led, held }
     }
 
-    /// The fewest and the most that a node should lead.
+    /// Returns the minimum and maximum number of partitions in which `node` should be first.
     fn range(&self, node: u16) -> (u32, u32) {
         let (held, each) = (self.held[node as usize], self.each as u32);
         (held / each, held.div_ceil(each))
@@ -97,10 +97,10 @@ impl<'a> Leads<'a> {
         }
     }
 
-    /// Passes one lead of one of the `starts` along the shortest chain to a node that `is_end`
-    /// accepts.
+    /// Transfers one first position along the shortest path from any of `sources` to a node that
+    /// satisfies `is_sink`.
     fn pass_on(&mut self, starts: Vec<u16>, is_end: impl Fn(&Self, u16) -> bool) {
-        // How the search reached each node: from which node, and by which partition.
+        // BFS tree: the node and partition through which each node was reached.
         let mut came: Vec<Option<(u16, u32)>> = vec![None; self.led.len()];
         let mut reached = vec![false; self.led.len()];
         starts.iter().for_each(|&start| reached[start as usize] = true);

@@ -1,21 +1,19 @@
-//! Oracle: computes the least possible movement. It is slow, and serves tests.
+//! A slow test oracle that computes the minimum number of replica moves for a layout change.
 //!
-//! Promises: given a layout that keeps the promises of `Layout`, it returns the number of replicas
-//! that the best of all such layouts would have moved. Klein's method: as long as the residual
-//! network has a cycle of negative cost, push flow along it; when it has none, the flow is the
-//! cheapest.
+//! It starts from any valid layout and uses Klein's cycle-cancelling algorithm for minimum-cost
+//! flow: push flow around negative-cost cycles in the residual network until none remains.
 //!
-//! It shares no code with what it judges, except for the fair shares.
+//! It shares only the fair share computation with the code under test.
 
 use std::collections::BTreeMap;
 
 use super::{Candidate, Layout, Partition, fair_shares};
 
-/// No link.
+/// Edge cost that marks a missing edge.
 const NEVER: i32 = i32::MAX;
 
-/// How many replicas of one partition each member's zone must and may hold: the replicas are
-/// distributed evenly, as far as a zone has nodes.
+/// Returns, for each member, the minimum and maximum replicas of one partition in its zone,
+/// spreading replicas as evenly as the zone sizes allow.
 pub fn zone_limits(replicas: u32, members: &[Candidate]) -> Vec<(u32, u32)> {
     let mut populations: BTreeMap<&str, u32> = BTreeMap::new();
     for member in members {
@@ -28,7 +26,7 @@ pub fn zone_limits(replicas: u32, members: &[Candidate]) -> Vec<(u32, u32)> {
     members.iter().map(|member| (nodes(member).min(most - 1), nodes(member).min(most))).collect()
 }
 
-/// How many replicas got a new holder.
+/// Counts the replicas that are on a new node in `after`.
 pub fn moved(before: &Layout, after: &Layout) -> usize {
     let new = |partition| {
         let had: Vec<_> = before.holders(partition).collect();
@@ -37,8 +35,8 @@ pub fn moved(before: &Layout, after: &Layout) -> usize {
     (0..after.partitions()).map(|partition| new(Partition(partition))).sum()
 }
 
-/// The replicas that the best layout after `before` would move. `after` is any valid one; every
-/// member has weight.
+/// Returns the fewest replica moves of any valid successor of `before`. `after` can be any valid
+/// successor, and all members must have a nonzero weight.
 pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> usize {
     let mut members = members.to_vec();
     members.sort_by_key(|member| member.node);
@@ -63,8 +61,8 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
         for row in &now {
             (0..nodes).filter(|&node| row[node]).for_each(|node| held[node] += 1);
         }
-        // The cheapest way for one replica to go from x to y. The last row and column represent
-        // rounding: which nodes may keep one more, and which may have one less.
+        // `edges[x][y]` is the cheapest move of one replica from node x to node y. The last row and
+        // column model rounding: which nodes may hold one replica more or one fewer.
         let mut links = vec![vec![(NEVER, 0); nodes + 1]; nodes + 1];
         for node in 0..nodes {
             if held[node] < range[node].1 {
@@ -102,8 +100,8 @@ pub fn least_moved(before: &Layout, after: &Layout, members: &[Candidate]) -> us
     now.iter().zip(&old).map(|(now, old)| new(now, old)).sum()
 }
 
-/// A cycle whose links have a negative total cost, with its first node again at the end (Bellman
-/// and Ford).
+/// Finds a negative-cost cycle with Bellman-Ford, or returns `None`. The cycle's first node is
+/// repeated as its last.
 fn negative_cycle(links: &[Vec<(i32, usize)>]) -> Option<Vec<usize>> {
     let mut cost = vec![0; links.len()];
     let mut came = vec![0; links.len()];
@@ -119,7 +117,7 @@ fn negative_cycle(links: &[Vec<(i32, usize)>]) -> Option<Vec<usize>> {
         }
         last?;
     }
-    // Going back far enough from the node whose cost still fell leads onto the cycle.
+    // Following enough predecessors from the last relaxed node leads onto the cycle.
     let mut on_cycle = last?;
     (0..links.len()).for_each(|_| on_cycle = came[on_cycle]);
     let mut cycle = vec![on_cycle, came[on_cycle]];

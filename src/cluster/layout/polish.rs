@@ -1,39 +1,40 @@
-//! Polish: undoes moves that turned out to be needless.
+//! A post-pass that undoes unnecessary replica moves.
 //!
-//! Promises: it takes a valid table and leaves it valid, with as many moved replicas or fewer.
-//! Repair gives to the neediest node first, and fixes whole targets before it knows what the zones
-//! will need. So sometimes a replica can return to its earlier node, if others that moved anyway,
-//! or another rounding, make up for it: a cycle of cost −1 in the flow that `repair` describes.
+//! Guarantees: the assignment stays valid, and the number of moves never increases.
 //!
-//! It does not look for cycles that must first move something else, and it stops after
-//! `MAX_QUESTIONS`: what is left then is a little movement.
+//! `rebalance` is greedy and rounds its targets before it knows the zone constraints. A replica can
+//! therefore sometimes return to its previous node, compensated by replicas that move anyway or by
+//! a different rounding. This is a cycle of cost −1 in the flow network.
+//!
+//! The pass ignores cycles that require an additional move first, and stops after
+//! `MAX_MOVE_CHECKS`, so a few unnecessary moves may remain.
 
 use std::collections::VecDeque;
 
 use super::repair::{Pairs, Table};
 
-/// How often polish may ask whether a partition may pass from one node to another. A join or a
-/// departure takes a few thousand questions; the limit is for a cluster that begins with hundreds
-/// of nodes at once. Some 50 ms.
+/// Limit on the number of candidate moves checked, about 50 ms of work. A join or departure needs a
+/// few thousand; the limit matters only when hundreds of nodes join at once.
 const MAX_QUESTIONS: u32 = 2_000_000;
 
-/// A step that moves no replica more than were moved before.
+/// An adjustment that does not increase the number of moved replicas.
 #[derive(Clone, Copy)]
 enum Step {
-    /// The partition goes from one node to the other.
+    /// Moves the partition's replica from one node to another.
     Pass { partition: usize, from: u16, to: u16 },
-    /// One node's share is rounded up, and another one's down in return.
+    /// Rounds one node's share up and another node's share down.
     Round { up: u16, down: u16 },
 }
 
 impl Table<'_> {
-    /// Returns replicas to their earlier nodes while other steps can make up for it.
+    /// Moves replicas back to their previous nodes wherever zero-cost steps can restore the
+    /// balance.
     pub(super) fn polish(&mut self) {
         let mut questions = MAX_QUESTIONS;
         let mut again = true;
         while std::mem::take(&mut again) {
-            // A swap that failed between two nodes nearly always fails for their other partitions,
-            // too, until something changes.
+            // Skip node pairs that already failed in this pass: their other partitions almost
+            // always fail too.
             let mut failed = Pairs::new(self.held.len(), self.held.len());
             for partition in self.partitions() {
                 let left: Vec<u16> = self.left(partition).collect();
@@ -60,8 +61,8 @@ impl Table<'_> {
         }
     }
 
-    /// Returns the partition from a node to which it moved to one that had it, if free steps can
-    /// make up for it.
+    /// Moves a replica back from its new node to a previous holder. Returns false, and changes
+    /// nothing, if zero-cost steps cannot restore the balance.
     fn undo(&mut self, partition: usize, from: u16, to: u16, questions: &mut u32) -> bool {
         self.replace(partition, from, to);
         if let Some(steps) = self.free_steps(to, from, questions) {
@@ -69,7 +70,7 @@ impl Table<'_> {
             if done == steps.len() {
                 return true;
             }
-            // Two steps on one partition may each be allowed, but not both together.
+            // Roll back: two steps on one partition may be valid individually but not together.
             steps[..done].iter().rev().for_each(|step| self.take_back(*step));
         }
         self.replace(partition, to, from);
@@ -103,7 +104,8 @@ impl Table<'_> {
         }
     }
 
-    /// The fewest free steps that turn one replica too many on `start` into one more on `end`.
+    /// Finds the shortest sequence of zero-cost steps that shifts a surplus replica from `start` to
+    /// `end`. Returns `None` if there is none or the check limit is reached.
     fn free_steps(&self, start: u16, end: u16, questions: &mut u32) -> Option<Vec<Step>> {
         let nodes = self.held.len() as u16;
         let mut came: Vec<Option<Step>> = vec![None; self.held.len()];
@@ -114,7 +116,7 @@ impl Table<'_> {
                 return Some(trace(&came, start, end));
             }
             if !rounded && self.may_round_up(from) {
-                // The node that is rounded down instead then has one too many.
+                // The surplus passes to the node whose share is rounded down instead.
                 rounded = true;
                 for down in (0..nodes).filter(|&node| self.may_round_down(node)) {
                     if down != start && came[down as usize].is_none() {
@@ -124,8 +126,8 @@ impl Table<'_> {
                 }
             }
             for partition in self.now.of(from) {
-                // A replica that is new on this node may go on to any node. One that was here
-                // before may only go where its partition was before, too.
+                // A replica that has already moved can move anywhere at no extra cost. An unmoved
+                // replica can move only to a former holder of its partition.
                 let new = !self.before.contains(from, partition);
                 let everyone = if new { 0..nodes } else { 0..0 };
                 let returns = self.left(partition).filter(|_| !new);

@@ -1,31 +1,30 @@
-//! Repair: makes the next holders from the present ones and a plan.
+//! Computes the next replica assignment from the current one and the nodes' target shares.
 //!
-//! Promises: every node ends with exactly its target, every partition with its full number of
-//! distinct holders, within the limits of each zone. Replicas stay where that is possible. A
-//! replica moves only to fill a hole, to relieve a node, or as a link of the shortest chain that
-//! does either; `polish` then undoes moves that turned out to be needless.
+//! Guarantees: every node gets exactly its target, and every partition gets its full number of
+//! distinct replicas within the zone limits. A replica moves only to fill a vacancy, to relieve an
+//! overloaded node, or as part of a shortest augmenting path that does either. `move_reduction`
+//! then undoes unnecessary moves.
 //!
-//! The problem is a flow from the partitions through their zones to the nodes. Whole targets that
-//! respect the limits can always be met (spread every replica of a node evenly over all partitions,
-//! which is a fractional flow; a network with whole capacities then has a whole one, too). So as
-//! long as there is a hole or an overloaded node, a chain exists that fixes it: the search for it
-//! cannot fail, and a failure is a bug.
+//! This is a flow problem from partitions through zones to nodes. Integer targets within the limits
+//! are always feasible: spreading each node's replicas evenly over all partitions is a fractional
+//! flow, and a network with integer capacities then also has an integer flow. An augmenting path
+//! therefore exists for every vacancy or overloaded node, and a failed search is a bug.
 //!
-//! Repair uses no clocks or random numbers: where nodes are equally good, a hash of partition and
-//! node decides, so that neighbours on the ring do not all share the same holders, and a lost
-//! node's work falls on many.
+//! The result is deterministic. Ties are broken by a hash of the partition and the node, so that
+//! adjacent partitions have different replica sets and a failed node's load spreads over many
+//! nodes.
 
 use std::collections::VecDeque;
 
 use super::leads;
 use super::shares::{FRACTION_BITS, IdealLayout};
 
-/// A replica without a holder. Elsewhere: no node.
+/// Node index that marks a vacant replica slot or the absence of a node.
 pub(super) const NOBODY: u16 = u16::MAX;
 
-/// The holders of every partition, `plan.each` indices into `plan.nodes` per partition, in the
-/// order of preference. `present` holds the present ones, the same number for each partition, with
-/// `NOBODY` in place of a node that left.
+/// Returns each partition's new replicas in preference order, as consecutive indexes into
+/// `plan.nodes`. `previous_holders` is the existing assignment in the same form, with `NO_NODE` for
+/// nodes that left.
 pub(super) fn place(plan: &IdealLayout, present: &[u16]) -> Vec<u16> {
     let mut table = Table::new(plan, present);
     table.keep();
@@ -38,7 +37,7 @@ pub(super) fn place(plan: &IdealLayout, present: &[u16]) -> Vec<u16> {
     leads::order(plan, table.cells, leads)
 }
 
-/// Which nodes hold which partitions, as a bit for each pair.
+/// A set of (node, partition) pairs, stored as one bit per pair.
 pub(super) struct Pairs {
     words: usize,
     bits: Vec<u64>,
@@ -62,7 +61,7 @@ impl Pairs {
         self.bits[node as usize * self.words + partition / 64] &= !(1 << (partition % 64));
     }
 
-    /// The partitions of a node, ascending.
+    /// Returns the partitions of `node` in ascending order.
     pub(super) fn of(&self, node: u16) -> impl Iterator<Item = usize> + '_ {
         let words = &self.bits[node as usize * self.words..][..self.words];
         words.iter().enumerate().flat_map(|(at, &word)| {
@@ -73,15 +72,16 @@ impl Pairs {
     }
 }
 
-/// Where a chain begins.
+/// The imbalance at which an augmenting path starts.
 enum Start {
-    /// A partition that lacks a holder.
+    /// A partition that is missing a replica.
     Hole(usize),
-    /// A node that holds too much.
+    /// A node that holds more replicas than its target.
     Node(u16),
 }
 
-/// One link of a chain: `partition` goes to `to`, from `from` or out of a hole.
+/// One step of an augmenting path: moves a replica of `partition` from `from` (`NO_NODE` for a
+/// vacancy) to `to`.
 #[derive(Clone, Copy)]
 struct Link {
     partition: usize,
@@ -89,15 +89,15 @@ struct Link {
     to: u16,
 }
 
-/// The layout that is being made. Nodes and zones are the plan's indices.
+/// The replica assignment under construction. Nodes and zones are indexes into the plan.
 pub(super) struct Table<'a> {
     plan: &'a IdealLayout,
-    /// The holders before any change, lead first.
+    /// Each partition's replicas before rebalancing, in preference order.
     present: &'a [u16],
-    /// `plan.each` nodes per partition, in no order, `NOBODY` for a hole.
+    /// Each partition's replica slots, unordered, with `NO_NODE` for a vacancy.
     cells: Vec<u16>,
     pub(super) now: Pairs,
-    /// What nodes held before any change.
+    /// The (node, partition) pairs before rebalancing.
     pub(super) before: Pairs,
     pub(super) held: Vec<u32>,
     pub(super) target: Vec<u32>,
@@ -124,14 +124,14 @@ impl<'a> Table<'a> {
         table
     }
 
-    /// The present holders of a partition, the lead first, with `NOBODY` in place of nodes that
-    /// left the cluster.
+    /// Returns a partition's replicas before rebalancing, in preference order, with `NO_NODE` for
+    /// nodes that left the cluster.
     fn present(&self, partition: usize) -> &'a [u16] {
         let each = self.present.len() / self.plan.partitions as usize;
         &self.present[partition * each..][..each]
     }
 
-    /// The nodes that held the partition before any change and do not hold it any more.
+    /// Returns the nodes that held the partition before rebalancing and no longer do.
     pub(super) fn left(&self, partition: usize) -> impl Iterator<Item = u16> + '_ {
         let present = self.present(partition).iter().copied();
         present.filter(move |&node| node != NOBODY && !self.now.contains(node, partition))
@@ -157,13 +157,11 @@ impl<'a> Table<'a> {
         self.plan.zone[node as usize]
     }
 
-    /// How many replicas of the partition are in the zone.
     fn in_zone(&self, partition: usize, zone: usize) -> u32 {
         self.holders(partition).filter(|&node| self.zone(node) == zone).count() as u32
     }
 
-    /// How many of the partition's holes are reserved for zones that have fewer replicas than they
-    /// need.
+    /// Returns how many of the partition's vacancies are reserved for zones below their minimum.
     fn bespoken(&self, partition: usize) -> u32 {
         let zones = self.plan.zones.iter().enumerate().filter(|(_, zone)| zone.least > 0);
         zones.map(|(at, zone)| zone.least.saturating_sub(self.in_zone(partition, at))).sum()
@@ -184,7 +182,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Whether the node may have one of the partition's holes.
+    /// Returns whether node `to` can fill one of the partition's vacancies within the zone limits.
     fn may_fill(&self, partition: usize, to: u16) -> bool {
         if self.now.contains(to, partition) {
             return false;
@@ -196,21 +194,22 @@ impl<'a> Table<'a> {
             && (there < bounds.least || (self.bespoken(partition) as usize) < self.holes(partition))
     }
 
-    /// Whether the partition may go from one node, which has it, to another one.
+    /// Returns whether the partition's replica on `from` can move to `to`.
     pub(super) fn may_pass(&self, partition: usize, from: u16, to: u16) -> bool {
         !self.now.contains(to, partition)
             && self.may_cross(partition, self.zone(from), self.zone(to))
     }
 
-    /// Whether the partition may go from a node of one zone to one of another.
+    /// Returns whether the zone limits allow a replica of the partition to move between these
+    /// zones.
     fn may_cross(&self, partition: usize, left: usize, entered: usize) -> bool {
         left == entered
             || (self.in_zone(partition, left) > self.plan.zones[left].least
                 && self.in_zone(partition, entered) < self.plan.zones[entered].most)
     }
 
-    /// Keeps each present holder that the limits of the zones allow. Where one has to go, it is the
-    /// one that holds most beyond its share.
+    /// Keeps every existing replica that the zone limits allow. If one must be evicted, picks the
+    /// node furthest above its share.
     fn keep(&mut self) {
         let mut kept = Vec::new();
         for partition in self.partitions() {
@@ -226,7 +225,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The holder of a partition that has to go, if there is one.
+    /// Returns the index of a replica that the zone limits force out, or `None` if all can stay.
     fn unfit(&self, kept: &[u16]) -> Option<usize> {
         let there = |zone| kept.iter().filter(|&&node| self.zone(node) == zone).count() as u32;
         let zones = &self.plan.zones;
@@ -248,7 +247,7 @@ impl<'a> Table<'a> {
             .or_else(|| (0..kept.len()).filter(|at| crowded && spare(at)).max_by_key(excess))
     }
 
-    /// How many more each zone should hold.
+    /// Returns how many replicas each zone is below its target.
     fn zone_room(&self) -> Vec<i64> {
         let mut room = vec![0; self.plan.zones.len()];
         for (node, &zone) in self.plan.zone.iter().enumerate() {
@@ -257,18 +256,20 @@ impl<'a> Table<'a> {
         room
     }
 
-    /// Nodes with room, ascending.
+    /// Returns the nodes below their target, in ascending order.
     fn short(&self) -> Vec<u16> {
         (0..self.held.len() as u16).filter(|&node| self.has_room(node)).collect()
     }
 
-    /// Whether the node's target may be one more, with its share rounded up.
+    /// Returns whether the node's target was rounded down from its share, so that it can grow by
+    /// one.
     pub(super) fn may_round_up(&self, node: u16) -> bool {
         let target = u64::from(self.target[node as usize]);
         target << FRACTION_BITS < self.plan.share[node as usize]
     }
 
-    /// Whether the node's target may be one less, with its share rounded down.
+    /// Returns whether the node's target was rounded up from its share, so that it can shrink by
+    /// one.
     pub(super) fn may_round_down(&self, node: u16) -> bool {
         let target = u64::from(self.target[node as usize]);
         target << FRACTION_BITS > self.plan.share[node as usize]
@@ -278,9 +279,9 @@ impl<'a> Table<'a> {
         self.held[node as usize] < self.target[node as usize]
     }
 
-    /// The neediest of the nodes that `may` allows: the node whose zone lacks most, and among those
-    /// the one that lacks most itself. Serving the neediest first leaves no need that only a few
-    /// partitions could meet.
+    /// Picks the allowed node with the largest zone deficit, then the largest own deficit, or
+    /// `None` if no node is allowed. Serving the largest deficit first avoids ending with one that
+    /// few partitions could fill.
     fn neediest(
         &self,
         partition: usize,
@@ -292,7 +293,7 @@ impl<'a> Table<'a> {
         for &node in short {
             let index = node as usize;
             let need = (zone_room[self.zone(node)], self.target[index] - self.held[index]);
-            // Most nodes drop out here, before the more expensive checks.
+            // Compare deficits first, which eliminates most nodes before the more expensive checks.
             if best.is_some_and(|(most, _, _)| need < most) || !may(node) {
                 continue;
             }
@@ -304,7 +305,7 @@ impl<'a> Table<'a> {
         best.map(|(_, _, node)| node)
     }
 
-    /// Gives holes to nodes with room.
+    /// Greedily assigns vacant replica slots to nodes below their target.
     fn fill_holes(&mut self) {
         let (mut short, mut zone_room) = (self.short(), self.zone_room());
         for partition in self.partitions() {
@@ -322,7 +323,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Takes replicas from nodes that hold too many, and gives them to nodes with room.
+    /// Greedily moves replicas from nodes above their target to nodes below it.
     fn relieve(&mut self) {
         let (mut short, mut zone_room) = (self.short(), self.zone_room());
         for from in 0..self.held.len() as u16 {
@@ -330,8 +331,8 @@ impl<'a> Table<'a> {
             if self.held[index] <= self.target[index] || short.is_empty() {
                 continue;
             }
-            // Each node has an order of its own. Otherwise every node would give away the
-            // partitions at the beginning of the ring.
+            // Shuffle the partitions per node. Otherwise every node would give up those at the
+            // start of the ring.
             let mut partitions: Vec<usize> = self.now.of(from).collect();
             partitions.sort_by_key(|&at| mix(self.plan.nodes[index].0 ^ mix(at as u64)));
             for partition in partitions {
@@ -352,7 +353,7 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Fixes what no single move could: partitions pass along chains.
+    /// Resolves the imbalances that no single move could fix, using augmenting paths.
     fn chains(&mut self) {
         for partition in self.partitions() {
             for _ in 0..self.holes(partition) {
@@ -366,10 +367,9 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// Lets partitions pass along the shortest chain from `start` to a node with room. All of its
-    /// links can be applied: if a partition occurred twice, and one of the two links excluded the
-    /// other, its first holder in the chain could pass it to its last one, and the chain would be
-    /// shorter.
+    /// Applies the shortest augmenting path from `start` to a node below its target. Its moves
+    /// cannot conflict: if two moves of one partition excluded each other, a direct move from the
+    /// first source to the last destination would give a shorter path.
     fn chain(&mut self, start: Start) {
         let links = self.search(start).expect("whole targets can be met");
         for Link { partition, from, to } in links {
@@ -377,13 +377,12 @@ impl<'a> Table<'a> {
         }
     }
 
-    /// The shortest chain, its first link first.
+    /// Finds the shortest augmenting path by BFS, and returns its moves in order.
     fn search(&self, start: Start) -> Option<Vec<Link>> {
         let nodes = self.held.len() as u16;
-        // The link by which each node was reached.
+        // The move by which the search reached each node.
         let mut came: Vec<Option<Link>> = vec![None; self.held.len()];
-        // The unreached nodes by zone: most partitions can enter no node of a full zone, so the
-        // search checks that once.
+        // Group unvisited nodes by zone, so that a full zone is ruled out with one check.
         let mut unreached: Vec<Vec<u16>> = vec![Vec::new(); self.plan.zones.len()];
         (0..nodes).for_each(|node| unreached[self.zone(node)].push(node));
         let mut queue = VecDeque::new();
@@ -428,7 +427,7 @@ impl<'a> Table<'a> {
     }
 }
 
-/// The finaliser of SplitMix64, which replaces random numbers in a pure function.
+/// Hashes `value` with the SplitMix64 finalizer, as a deterministic substitute for random numbers.
 fn mix(value: u64) -> u64 {
     let mut value = value.wrapping_add(0x9e37_79b9_7f4a_7c15);
     value = (value ^ (value >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

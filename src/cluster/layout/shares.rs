@@ -1,14 +1,14 @@
-//! Fair shares: how much of the ring each node should hold.
+//! Computes each node's fair share of the partition replicas.
 //!
-//! Promises: shares are in proportion to weight as far as that is feasible. No node's share exceeds
-//! every partition once, no zone's its limit, and what they cannot take goes to the others in
-//! proportion (water-filling). Whole shares are the exact ones rounded up or down, add up exactly,
-//! and are chosen so that the fewest replicas need to move.
+//! Guarantees: shares are proportional to weight as far as feasible. No node gets more than one
+//! replica per partition and no zone exceeds its limit; the excess is redistributed proportionally
+//! (water-filling). Integer targets are the exact shares rounded up or down, add up exactly, and
+//! are chosen to minimize replica moves.
 //!
-//! Invariants: integers only, so every machine computes the same; the order of the members does not
-//! matter.
+//! Invariants: only integer arithmetic is used, so every node computes the same result, regardless
+//! of member order.
 //!
-//! This does not decide which partition goes where; `repair` does.
+//! `rebalance` decides which partitions each node gets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,44 +16,45 @@ use std::sync::Arc;
 use super::{Candidate, MAX_NODES};
 use crate::id::NodeId;
 
-/// Exact shares are counted in 2^-24 of a partition: fine enough that the
-/// rounding errors of 65,535 nodes stay below one partition together.
+/// Exact shares are fixed-point numbers in units of 2^-24 partitions, so the rounding errors of
+/// 65,535 nodes total less than one partition.
 pub(super) const FRACTION_BITS: u32 = 24;
 const ONE: u64 = 1 << FRACTION_BITS;
 
-/// The search for the water's level uses units of 2^-64 of a partition per unit of weight, so that
-/// even the heaviest weight (2^32) is exact to 2^-32.
+/// The water-filling level is in units of 2^-64 partitions per unit of weight, so even the largest
+/// weight (2^32) gets a share exact to 2^-32.
 const LEVEL_BITS: u32 = 64;
 
-/// How many replicas of one partition a zone holds.
+/// Bounds on the number of replicas of one partition in a zone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bounds {
-    /// At least this many, or the other zones would have too many.
+    /// The minimum, below which the other zones would hold too many replicas.
     pub least: u32,
-    /// At most this many.
+    /// The maximum number of a partition's replicas in the zone.
     pub most: u32,
 }
 
-/// The target for a layout: which nodes take part, and how much each should hold. Nodes are indices
-/// into `nodes`, zones are indices into `zones`.
+/// The nodes of the next layout and their target shares. Nodes and zones are identified by their
+/// index in `nodes` and `zones`.
 pub(super) struct IdealLayout {
     pub partitions: u32,
-    /// Holders of each partition: `replicas`, or every node if there are fewer.
+    /// The configured replica count, or the number of nodes if that is smaller.
     pub each: usize,
-    /// Ascending.
+    /// The eligible nodes, sorted by id.
     pub nodes: Vec<NodeId>,
-    /// The zone of each node.
+    /// The zone index of each node.
     pub zone: Vec<usize>,
     pub zones: Vec<Bounds>,
-    /// The exact share of each node, in 2^-24 partitions; they add up.
+    /// Each node's exact share, in units of 2^-24 partitions. The shares sum to the total number of
+    /// replicas.
     pub share: Vec<u64>,
 }
 
 impl IdealLayout {
-    /// The plan for these members; `None` if none of them may hold anything.
+    /// Computes the plan for `members`. Returns `None` if none has a positive weight.
     pub fn new(partitions: u32, replicas: u32, members: &[Candidate]) -> Option<IdealLayout> {
-        // The members are sorted by every field, so that even a member that is listed twice (which
-        // is a bug of the caller) counts the same way everywhere.
+        // Sort by every field, so that the result is deterministic even if a caller wrongly lists a
+        // member twice.
         let sorted: BTreeSet<(NodeId, u32, &Arc<str>)> = members
             .iter()
             .filter(|member| member.weight_milli > 0)
@@ -85,16 +86,15 @@ impl IdealLayout {
         })
     }
 
-    /// How many whole partitions each node should hold, given how many it holds: its share rounded
-    /// up or down, preferably up where the node has that many already. No other rounding moves
-    /// fewer replicas.
+    /// Returns each node's integer target: its share rounded up or down. Prefers to round up nodes
+    /// that already hold that many replicas, which minimizes moves.
     pub fn targets(&self, held: &[u32]) -> Vec<u32> {
         let total = u64::from(self.partitions) * self.each as u64;
         let rounded = |(&held, &share): (&u32, &u64)| {
             (share / ONE..=share.div_ceil(ONE)).contains(&u64::from(held))
         };
-        // Balanced numbers stay, even if another rounding would suit zones better: a layout that
-        // suits its members must not change.
+        // Keep counts that are already balanced, even if another rounding would suit the zones
+        // better: a balanced layout must not change.
         if held.iter().map(|&held| u64::from(held)).sum::<u64>() == total
             && held.iter().zip(&self.share).all(rounded)
         {
@@ -103,8 +103,8 @@ impl IdealLayout {
         let by_zone = self.by_zone();
         let zone_shares: Vec<u64> =
             by_zone.iter().map(|nodes| nodes.iter().map(|&node| self.share[node]).sum()).collect();
-        // A zone should be rounded up when more of its nodes can be rounded up without a move than
-        // rounding the zone down would allow.
+        // Prefer rounding a zone up if more of its nodes can round up without a move than its
+        // rounded-down share allows.
         let zone_wants: Vec<bool> = by_zone
             .iter()
             .zip(&zone_shares)
@@ -140,8 +140,8 @@ impl IdealLayout {
     }
 }
 
-/// Spreads `each` replicas over zones with these numbers of nodes as evenly as they allow: the
-/// smallest limit that suffices, and at most one below it.
+/// Computes zone limits that spread a partition's replicas as evenly as the zone sizes allow: the
+/// smallest sufficient maximum, and a minimum at most one below it.
 fn bounds(each: u32, populations: &[u32]) -> Vec<Bounds> {
     let room = |limit: u32| populations.iter().map(|&nodes| nodes.min(limit)).sum::<u32>();
     let most = (1..=each).find(|&limit| room(limit) >= each).expect("each ≤ nodes");
@@ -151,8 +151,8 @@ fn bounds(each: u32, populations: &[u32]) -> Vec<Bounds> {
         .collect()
 }
 
-/// Exact shares in 2^-24 partitions: proportional to weight below the limits of
-/// nodes and zones. Adds up to `partitions * each`.
+/// Computes exact shares in units of 2^-24 partitions, proportional to weight within the node and
+/// zone limits. They sum to `partitions * replicas_per_partition`.
 fn water_fill(
     partitions: u32,
     each: usize,
@@ -194,7 +194,7 @@ fn water_fill(
     zone.iter().map(|&zone| *rest[zone].next().expect("one share per node")).collect()
 }
 
-/// The highest level in `0..=limit` at which a condition holds that is true up to some level.
+/// Returns the largest value in `0..=limit` that satisfies a monotone `predicate`.
 fn highest(limit: u128, holds: impl Fn(u128) -> bool) -> u128 {
     let (mut low, mut high) = (0, limit);
     while low < high {
@@ -208,19 +208,19 @@ fn highest(limit: u128, holds: impl Fn(u128) -> bool) -> u128 {
     low
 }
 
-/// Converts from 2^-64 to 2^-24 of a partition, rounded to the nearest. Shares that differ from a
-/// whole number only by the search's error become whole.
+/// Converts from units of 2^-64 to 2^-24 partitions, rounding to nearest. Shares that differ from
+/// an integer only by the search error become integers.
 fn coarse(amount: u128) -> u64 {
     let shift = LEVEL_BITS - FRACTION_BITS;
     ((amount + (1 << (shift - 1))) >> shift) as u64
 }
 
-/// Makes the shares add up to `total` exactly, by single units. It changes only shares that are
-/// fractions anyway: limits are whole numbers, so no share exceeds its limit.
+/// Adjusts shares one unit at a time until they sum to `total`. Only fractional shares change, so
+/// none exceeds its limit, which is an integer.
 fn settle(shares: &mut [u64], total: u64) {
     let mut fractions: Vec<usize> =
         (0..shares.len()).filter(|&at| !shares[at].is_multiple_of(ONE)).collect();
-    // The largest shares change first, because a unit matters least to them.
+    // Adjust the largest shares first, where the relative error is smallest.
     fractions.sort_by_key(|&at| (std::cmp::Reverse(shares[at]), at));
     let mut sum: u64 = shares.iter().sum();
     for &at in fractions.iter().cycle() {
@@ -233,8 +233,8 @@ fn settle(shares: &mut [u64], total: u64) {
     assert_eq!(sum, total, "whole shares leave nothing to settle");
 }
 
-/// Rounds each share up or down so that they add up to `total` whole
-/// partitions; up first where it is wanted, then where the fraction is largest.
+/// Rounds shares to integers that sum to `total`. Rounds up the preferred ones first, then those
+/// with the largest remainder.
 fn round(total: u64, shares: &[u64], wants_up: &[bool]) -> Vec<u64> {
     let mut whole: Vec<u64> = shares.iter().map(|share| share / ONE).collect();
     let mut fractions: Vec<usize> =

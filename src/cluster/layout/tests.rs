@@ -1,5 +1,5 @@
-//! Tests of placement: checks every layout against shares and ideals that are computed here in
-//! another way than in the code under test.
+//! Tests replica placement against independent implementations of the fair shares and the minimum
+//! number of moves.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,13 +16,13 @@ fn member(number: usize, weight_milli: u32, zone: usize) -> Candidate {
     }
 }
 
-/// Weights as people buy machines: three sizes.
+/// Returns a weight from a realistic mix of machine sizes.
 fn mixed(number: usize) -> u32 {
     [1000, 2000, 4000, 1000, 500][number % 5]
 }
 
-/// How many replicas of one partition each zone holds, (least, most), by the definition: each
-/// replica goes to the zone that has fewest and an unused node.
+/// Returns each zone's (min, max) replicas per partition, as if each replica were placed in the
+/// emptiest zone that has an unused node.
 fn zone_limits(replicas: u32, members: &[Candidate]) -> BTreeMap<Arc<str>, (u32, u32)> {
     let mut populations: BTreeMap<Arc<str>, u32> = BTreeMap::new();
     for member in members {
@@ -37,7 +37,7 @@ fn zone_limits(replicas: u32, members: &[Candidate]) -> BTreeMap<Arc<str>, (u32,
     populations.into_iter().map(|(zone, nodes)| (zone, limits(nodes))).collect()
 }
 
-/// Fair shares by plain bisection of floating-point levels.
+/// Computes the fair shares by floating-point bisection.
 fn shares(layout: &Layout, members: &[Candidate]) -> BTreeMap<NodeId, f64> {
     let full = f64::from(layout.partitions);
     let limits = zone_limits(layout.replicas, members);
@@ -71,8 +71,8 @@ fn shares(layout: &Layout, members: &[Candidate]) -> BTreeMap<NodeId, f64> {
     shares
 }
 
-/// Rounds down and tolerates the error of the bisection. That error is smaller than the difference
-/// of any two shares, because weights here are below 100,000 and their sum is below a million.
+/// Rounds down, tolerating the bisection error. The tolerance is below the difference between any
+/// two shares, because test weights are under 100,000 and sum to under a million.
 fn down(share: f64) -> f64 {
     (share + 2e-7).floor()
 }
@@ -90,8 +90,8 @@ fn counts(layout: &Layout) -> BTreeMap<NodeId, u32> {
     counts
 }
 
-/// The least that any layout with the promises has to move. This is cheap to compute, and exact
-/// where zones do not force more.
+/// Returns a cheap lower bound on the replica moves of any valid next layout. It is exact unless
+/// zones force more moves.
 fn bound(before: &Layout, members: &[Candidate]) -> f64 {
     let shares = shares(before, members);
     let limits = zone_limits(before.replicas, members);
@@ -129,7 +129,7 @@ fn bound(before: &Layout, members: &[Candidate]) -> f64 {
     lacking.max(holes + beyond).max(f64::from(homeless))
 }
 
-/// Checks every promise about one layout.
+/// Asserts that a layout has distinct replicas, respects the zone limits and is balanced.
 fn check(layout: &Layout, members: &[Candidate]) {
     let members: Vec<Candidate> =
         members.iter().filter(|member| member.weight_milli > 0).cloned().collect();
@@ -158,7 +158,7 @@ fn check(layout: &Layout, members: &[Candidate]) {
     assert_eq!(layout.validate(), Ok(()));
 }
 
-/// First places are even.
+/// Asserts that each node is the first replica for its fair share of partitions.
 fn check_leads(layout: &Layout) {
     let mut led: BTreeMap<NodeId, u32> = BTreeMap::new();
     for partition in (0..layout.partitions).map(Partition) {
@@ -171,7 +171,8 @@ fn check_leads(layout: &Layout) {
     }
 }
 
-/// Makes the next layout and checks all of its promises.
+/// Computes the next layout, and asserts that it is valid, stable and within 10% of the minimum
+/// number of moves.
 fn step(before: &Layout, members: &[Candidate]) -> Layout {
     let after = before.next(members);
     assert_eq!(after.version, before.version + 1);
@@ -190,7 +191,7 @@ fn step(before: &Layout, members: &[Candidate]) -> Layout {
     after
 }
 
-/// Lets members join up to the first size, leave down to the second, and so on.
+/// Adds or removes one member at a time to reach each of `sizes` in turn, checking every layout.
 fn tides(sizes: &[usize], partitions: u32, zones: usize, weight: fn(usize) -> u32) {
     let mut members = vec![member(0, weight(0), 0)];
     let mut layout = Layout::founding(partitions, 3, members[0].clone());
@@ -266,14 +267,15 @@ fn more_replicas_than_zones_spread_evenly() {
 
 #[test]
 fn shares_are_capped_by_node_and_zone() {
-    // One giant's share is every partition once, and no more.
+    // A very heavy node is capped at one replica of every partition.
     let giant = [member(0, 90_000, 0), member(1, 1000, 0), member(2, 1000, 0), member(3, 2000, 0)];
     let shares: Vec<f64> = {
         let all: BTreeMap<NodeId, f64> = fair_shares(256, 3, &giant).into_iter().collect();
         giant.iter().map(|member| all[&member.node]).collect()
     };
     assert_eq!(shares, [256.0, 128.0, 128.0, 256.0]);
-    // With three zones, each zone's share is all of the ring once, whatever its weight.
+    // With three zones and three replicas, each zone holds one replica of every partition,
+    // regardless of weight.
     let zones = [member(0, 10, 0), member(1, 1000, 1), member(2, 3000, 1), member(3, 9000, 2)];
     let all: BTreeMap<NodeId, f64> = fair_shares(256, 3, &zones).into_iter().collect();
     let shares: Vec<f64> = zones.iter().map(|member| all[&member.node]).collect();
@@ -288,13 +290,13 @@ fn a_member_without_weight_holds_nothing() {
     let layout = step(&layout, &members);
     assert!(!layout.nodes().contains(&members[2].node));
     assert_eq!(layout.partitions_of(members[2].node).count(), 0);
-    // When no member may hold anything, all replicas stay where they are.
+    // If no member is eligible, the assignment does not change.
     members.iter_mut().for_each(|member| member.weight_milli = 0);
     assert!(layout.same_places(&layout.next(&members)));
     assert!(layout.same_places(&layout.next(&[])));
 }
 
-/// A rounding that suits the zones better is not worth a move by itself.
+/// A balanced layout is not changed merely because another rounding would suit the zones better.
 #[test]
 fn what_is_balanced_stays() {
     let first = [(500, 0), (500, 0), (1146, 1), (500, 0)];
@@ -308,8 +310,8 @@ fn what_is_balanced_stays() {
     }
 }
 
-/// Groups of nodes that share no partition with the others: leads cannot be even if the rounding
-/// ignores the groups.
+/// If some sets of nodes share no partition with the rest, first replicas can be balanced only if
+/// the rounding accounts for those sets.
 #[test]
 fn leads_are_even_among_nodes_that_share_few_partitions() {
     let weights = [0, 781, 0, 74425, 3087, 0, 0, 558, 2077, 579, 1673, 78676];
@@ -351,7 +353,7 @@ fn a_digest_tells_layouts_apart() {
     assert_ne!(some.digest(), all.digest());
     assert_ne!(all.digest(), all.next(&members).digest(), "another version");
     assert!(all.same_places(&all.next(&members)));
-    // The value is fixed: two builds that disagree about it would never agree on a layout.
+    // The digests are pinned: builds that computed different ones would never agree on a layout.
     assert_eq!(format!("{:032x}", founding.digest()), "374a7e4792697bd10cf97a47d9eba381");
     assert_eq!(format!("{:032x}", all.digest()), "0e2974b3be114f2c2b3706a2f56c22ec");
 }
@@ -386,7 +388,7 @@ fn refuses_bytes_that_are_no_layout() {
     );
 }
 
-/// Members of any kind: `(weight, zone)` by number.
+/// Generates a member list as (weight, zone) pairs.
 fn any_members() -> impl Strategy<Value = Vec<(u32, usize)>> {
     let weight = prop_oneof![1 => Just(0u32), 8 => 500..4000u32, 1 => 1..100_000u32];
     prop::collection::vec((weight, 0..5usize), 1..14)
@@ -395,7 +397,7 @@ fn any_members() -> impl Strategy<Value = Vec<(u32, usize)>> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, ..ProptestConfig::default() })]
 
-    /// Any members may join, leave, and change weight and zone, all at once.
+    /// Layouts stay valid when members join, leave and change weight or zone simultaneously.
     #[test]
     fn any_history_keeps_the_promises(
         history in prop::collection::vec(any_members(), 1..4),

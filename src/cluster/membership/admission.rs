@@ -1,16 +1,22 @@
-//! Admission: whether a starting node may be the node that its data directory says it is.
+//! Startup admission check: decides whether a node may assume the identity stored in its data
+//! directory.
 //!
-//! A directory can be copied, moved, restored and started under any name. So a starting node
-//! compares what the directory says with what the other nodes say *before* it writes anything
-//! there. The shell asks them (transport/http/ask.rs), [`Applicant::judge`] decides, and the shell
-//! carries the decision out. Promises: the same answers give the same verdict; a refusal needs
-//! nothing on disk, and leaves the disk as it is; a node that runs under a name keeps it; where no
-//! node answers, a node starts, because a power cut looks the same; nothing that a node of 0.1
-//! cannot say counts against another node.
+//! A data directory can be copied, moved, restored, or started under any name. A starting node
+//! therefore compares it with reports from its peers *before* it writes to the directory. The
+//! runtime collects the reports, [`AdmissionCheck::evaluate`] decides, and the runtime executes the
+//! decision.
 //!
-//! Does not promise to recognise a copy whose original is out of reach. When the two meet, one
-//! stays out: the one whose directory was moved, otherwise the one that began later
-//! ([`Life::yields_to`]).
+//! Guarantees:
+//!
+//! - The decision is a deterministic function of the responses.
+//! - A rejection needs no disk write and leaves the directory unchanged.
+//! - A running node keeps its name.
+//! - A node starts if no peer responds, because a cluster-wide power failure looks the same.
+//! - Information that a 0.1 peer cannot report never causes a rejection.
+//!
+//! A copy is not detected while its original is unreachable. When the two meet, one withdraws: the
+//! one whose directory was moved, or else the one that started later
+//! ([`ProcessInstance::yields_to`]).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,30 +30,31 @@ use crate::id::{ClusterId, NodeId};
 use crate::layout::{Candidate, Layout};
 use crate::sabotage::{Variant, broken};
 
-/// How many addresses a node asks before a start at most: all seeds that a config may name, and as
-/// many members. A few answers are enough, and each costs a connection.
+/// Maximum number of addresses queried before startup: all seeds that a config can list, and as
+/// many members. A few responses are enough, and each query costs a connection.
 pub const MAX_ASKED: usize = 128;
 
-/// One run of a node's process, as the node describes it.
+/// Identifies one run of a node's process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Life {
-    /// A random number from the beginning of the process: no two runs have the same.
+    /// A random id chosen at startup, unique to this run.
     pub id: u64,
-    /// Whether the data directory is in another place than where it was made.
+    /// Whether the data directory has been moved or copied from where it was created.
     pub moved: bool,
-    /// The wall clock when the process began.
+    /// Wall-clock time at which the process started.
     pub began_us: u64,
 }
 
 impl Life {
-    /// Decides which of two nodes with one name stays out. Both come to the same decision.
+    /// Returns whether this process must withdraw in favour of `other`, which has the same node
+    /// name. Both sides reach the same decision.
     pub fn yields_to(&self, other: &Life) -> bool {
         let order = |life: &Life| (life.moved, life.began_us, life.id);
         order(self) > order(other)
     }
 }
 
-/// What a member knows about a name.
+/// A peer's membership record of the queried node name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Known {
     pub address: Address,
@@ -56,65 +63,65 @@ pub struct Known {
     pub born: u64,
     pub incarnation: u64,
     pub heartbeat: u64,
-    /// The incarnation before this one, and the last heartbeat that was heard of it.
+    /// The node's previous incarnation and the last heartbeat seen from it.
     #[serde(default)]
     pub before: Option<(u64, u64)>,
 }
 
-/// What a node answers when a starting node asks about a name.
+/// A peer's response to a starting node's query about a node name.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Testimony {
-    /// The name of the node that answers.
+    /// Name of the responding node.
     pub name: Arc<str>,
-    /// None from a node of 0.1.
+    /// The responder's process instance. `None` if it runs 0.1.
     pub life: Option<Life>,
-    /// Whether it takes part in a cluster; a node that is still asking does not.
+    /// Whether the responder is active in a cluster. False during its own admission check.
     pub serves: bool,
     pub cluster: Option<ClusterId>,
-    /// Its seeds, if it is the only member of its cluster and would rather join theirs.
+    /// The responder's seeds, if it is a single-node cluster that would join their cluster instead.
     #[serde(default)]
     pub would_join: Vec<Address>,
-    /// The oldest format version that its cluster speaks.
+    /// The minimum format version of the responder's cluster.
     #[serde(default)]
     pub oldest: u32,
     #[serde(default)]
     pub known: Option<Known>,
-    /// Whether other members hold everything that this name should hold, and are filled.
+    /// Whether other fully synced members hold all data assigned to the queried node.
     #[serde(default)]
     pub could_refill: bool,
 }
 
-/// The result of asking at an address.
+/// The result of querying one address for a peer report.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Reply {
     Says(Box<Testimony>),
-    /// Nothing listens there.
+    /// No process listens at the address.
     Nobody,
-    /// No answer in time, or none that can be understood.
+    /// The query timed out, or the response could not be parsed.
     Silent,
 }
 
-/// The reply from each address.
+/// The query outcome for each address.
 pub type Replies = BTreeMap<Address, Reply>;
 
-/// What a data directory remembers of its node.
+/// The node identity and membership recorded in a data directory.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Past {
     pub node: NodeId,
     pub cluster: Option<ClusterId>,
     pub status: Status,
-    /// The node's address.
+    /// The node's last recorded address.
     pub address: Option<Address>,
     pub born: u64,
     pub incarnation: u64,
-    /// The addresses of the other members, as the directory remembers them.
+    /// The recorded addresses of the other members.
     pub others: Vec<Address>,
-    /// The last heartbeats that the node may have announced, if that was noted.
+    /// An upper bound on the heartbeats that the node has announced, if one was recorded.
     pub lease: Option<Lease>,
 }
 
 impl Past {
-    /// The past that this record and the lease beside it describe.
+    /// Extracts the identity from a membership record and its heartbeat lease.
     pub fn of(memory: &Persisted, lease: Option<Lease>) -> Self {
         let me = memory.members.iter().find(|m| m.node == memory.node);
         let others =
@@ -127,12 +134,13 @@ impl Past {
             born: me.map_or(1, |me| me.born),
             incarnation: memory.incarnation,
             others: others.map(|member| member.address.clone()).collect(),
-            // A run of 0.1 after the lease was written made no new one.
+            // Ignore a lease from an earlier incarnation: release 0.1 runs without renewing it.
             lease: lease.filter(|lease| lease.incarnation == memory.incarnation),
         }
     }
 
-    /// Whether the member has heard something from this node that the directory does not know of.
+    /// Returns whether a peer has seen a heartbeat beyond the stored lease, which shows that the
+    /// directory is an old copy.
     fn is_before(&self, known: &Known) -> bool {
         let later = |incarnation: u64, heartbeat: u64| {
             let lease = self.lease.filter(|_| incarnation == self.incarnation);
@@ -143,48 +151,48 @@ impl Past {
     }
 }
 
-/// A node that wants to start, or that runs and checks whether it still may.
+/// The inputs of the admission check, for a starting node or for a running node that rechecks.
 #[derive(Clone, Debug)]
 pub struct Applicant<'a> {
     pub identity: &'a Identity,
     pub life: Life,
-    /// None for an empty directory.
+    /// The identity in the data directory, or `None` if the directory is empty.
     pub past: Option<&'a Past>,
-    /// Whether an operator made the cluster from a copy of another one, to be separate from it.
+    /// Whether an operator created this cluster as an independent copy of another.
     pub is_apart: bool,
-    /// Whether the node founded its cluster without other seeds. Then it is no seed that booted in
-    /// the wrong order, and never gives its cluster up for another one.
+    /// Whether the node bootstrapped its cluster with no other seeds configured. Such a cluster is
+    /// not an accident of start order, so the node never abandons it to join another.
     pub is_own: bool,
-    /// How old a deletion must be before it may be forgotten.
+    /// Minimum age of a tombstone before it may be purged.
     pub reap_after_us: u64,
     pub now_us: u64,
-    /// Whether the node takes part already.
+    /// Whether the node is already active in its cluster.
     pub serves: bool,
 }
 
-/// What the shell is to do.
+/// The result of the admission check, for the runtime to execute.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Verdict {
-    /// Ask at these addresses, too, then judge again.
+    /// Query these addresses too, then evaluate again.
     Ask(Vec<Address>),
-    /// Start. `behind`: the directory is older than the node's last deeds, so the node is filled
-    /// before its copies count.
+    /// Start the node. If `is_stale`, the directory predates the node's last activity, so it must
+    /// be rebuilt before its replicas count.
     Enter { behind: bool },
-    /// Deletions may have been forgotten since the directory was copied: set its items aside, and
-    /// have the other members fill the node.
+    /// The directory is so old that tombstones may have been purged since. Move its items aside and
+    /// rebuild from the other members.
     Renew { behind_us: u64 },
-    /// Give up this cluster of one node for that of a seed, and take along what clients wrote to
-    /// it.
+    /// Abandon this single-node cluster and join a seed's cluster, keeping the data that clients
+    /// wrote.
     Join { address: Address, theirs: ClusterId },
-    /// Do not start yet: the fault may pass.
+    /// Do not start yet, and retry: the fault may be transient.
     Wait(Fault),
-    /// Do not start until an operator has acted.
+    /// Do not start until an operator intervenes.
     Refuse(Fault),
 }
 
 impl Applicant<'_> {
-    /// The addresses to ask first: the one at which the directory says that this node was, the
-    /// seeds, and the members that the directory remembers.
+    /// Returns the addresses to query first: this node's previous address, the seeds and the
+    /// recorded members.
     pub fn first(&self) -> Vec<Address> {
         let past = self.past.into_iter();
         let was = past.clone().filter_map(|past| past.address.as_ref());
@@ -195,7 +203,7 @@ impl Applicant<'_> {
         all.take(MAX_ASKED).collect()
     }
 
-    /// Decides by the replies that have arrived.
+    /// Decides on admission from the query outcomes so far.
     pub fn judge(&self, replies: &Replies) -> Verdict {
         if let Some(refusal) = self.disown() {
             return refusal;
@@ -209,7 +217,8 @@ impl Applicant<'_> {
         self.compare_deeds(replies)
     }
 
-    /// What speaks against this start in the directory itself.
+    /// Rejects a directory that belongs to another node or to a removed one. Returns `None` if the
+    /// check passes.
     fn disown(&self) -> Option<Verdict> {
         let past = self.past.filter(|_| !self.serves)?;
         if past.node != self.identity.node {
@@ -225,7 +234,7 @@ impl Applicant<'_> {
         testimony.life.is_some_and(|life| life.id == self.life.id)
     }
 
-    /// The addresses at which this node reached itself.
+    /// Returns the other addresses at which this node reached itself.
     pub fn aliases<'r>(&self, replies: &'r Replies) -> impl Iterator<Item = &'r Address> {
         let (id, me) = (self.life.id, self.identity.address.clone());
         said(replies)
@@ -235,14 +244,15 @@ impl Applicant<'_> {
             .map(|(address, _)| address)
     }
 
-    /// Decides whether this node must leave its name to another one that runs under it.
+    /// Checks whether another running process has a better claim to this node's name. Returns
+    /// `None` if there is no conflict.
     fn yield_name(&self, replies: &Replies) -> Option<Verdict> {
         if broken(Variant::NamesakeIgnored) {
             return None;
         }
         let in_use = |address: &Address| Fault::NameInUse { address: address.clone() };
         let ours = self.past.and_then(|past| past.cluster);
-        // In another cluster, the name belongs to another node.
+        // The same name in a different cluster is not a conflict.
         let elsewhere = |said: &Testimony| {
             ours.is_some() && said.cluster != ours && (self.is_apart || said.cluster.is_some())
         };
@@ -254,7 +264,7 @@ impl Applicant<'_> {
             }
             let yields = match said.life {
                 Some(life) => !self.serves || self.life.yields_to(&life),
-                // A node of 0.1 never yields.
+                // A node running 0.1 never withdraws.
                 None => !self.serves || self.life.moved,
             };
             if yields {
@@ -270,7 +280,7 @@ impl Applicant<'_> {
                 None if replies.len() < MAX_ASKED => {
                     ask.insert(known.address.clone());
                 }
-                // The node may only be slow: the members that hear it know better.
+                // The other process may only be slow, so trust the members that still see it as up.
                 Some(Reply::Silent) if known.is_up && !self.serves => {
                     return Some(Verdict::Wait(in_use(&known.address)));
                 }
@@ -280,15 +290,16 @@ impl Applicant<'_> {
         (!ask.is_empty()).then(|| Verdict::Ask(ask.into_iter().collect()))
     }
 
-    /// What a member knows of this node, if it belongs to this node's cluster or to the one that
-    /// this node would join.
+    /// Returns the peer's record of this node. Returns `None` if it has none, or if this node
+    /// belongs to a different cluster than the peer.
     fn known<'t>(&self, said: &'t Testimony) -> Option<&'t Known> {
         let ours = self.past.and_then(|past| past.cluster);
         let known = said.known.as_ref()?;
         (ours.is_none() || said.cluster == ours).then_some(known)
     }
 
-    /// Decides whether this node's cluster is the one in which the other nodes expect it.
+    /// Checks that this node is in the cluster that its peers expect and supports its format.
+    /// Returns `None` if the check passes.
     fn compare_clusters(&self, replies: &Replies) -> Option<Verdict> {
         let past = self.past?;
         let ours = past.cluster?;
@@ -310,11 +321,11 @@ impl Applicant<'_> {
             };
             let (me, address) = (&self.identity.address, address.clone());
             if is_alone && !has_company && self.identity.seeds.contains(&address) {
-                // If each of two nodes would join the other, the one whose cluster has the smaller
-                // id stays.
+                // If both nodes would join each other, the cluster with the smaller id survives.
                 let would_come = said.would_join.contains(me);
                 if self.is_own {
-                    // A running node goes on: the mistake may be in the other node's config.
+                    // A running node keeps running, because the other node's config may be the
+                    // wrong one.
                     match self.serves || would_come {
                         true => continue,
                         false => {
@@ -340,7 +351,8 @@ impl Applicant<'_> {
         None
     }
 
-    /// Decides whether the node did things that its directory does not remember.
+    /// Checks whether peers have seen later activity from this node than its data directory
+    /// records.
     fn compare_deeds(&self, replies: &Replies) -> Verdict {
         let ahead = Verdict::Enter { behind: false };
         let Some(past) = self.past.filter(|past| past.cluster.is_some()) else {
@@ -380,16 +392,15 @@ fn said(replies: &Replies) -> impl Iterator<Item = (&Address, &Testimony)> {
     })
 }
 
-/// The id of the cluster that is made from a copy of another one: the same for all copies that get
-/// one name.
+/// Derives the id of a cluster forked from `original`. All copies forked under the same `name` get
+/// the same id.
 pub fn cluster_of_copy(original: ClusterId, name: &str) -> ClusterId {
     ClusterId(NodeId::of(&format!("copy\0{original}\0{name}")).0)
 }
 
 impl Persisted {
-    /// Turns this memory into that of a separate cluster, of which the node is the only member at
-    /// first: it keeps the catalog, and forgets members, addresses and layouts. Returns false when
-    /// there is no cluster to copy.
+    /// Converts this record into that of a new single-node cluster. Keeps the catalog, and drops
+    /// the other members and the layouts. Returns false if the record has no cluster.
     pub fn set_apart(&mut self, name: &str) -> bool {
         let (Some(original), Some(last)) = (self.cluster, self.layouts.last()) else {
             return false;

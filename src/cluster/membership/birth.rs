@@ -1,23 +1,23 @@
-//! Birth: how a node without a memory finds its cluster, or founds one.
+//! Bootstrap: how a node without persisted state discovers its cluster or creates one.
 //!
-//! Promises: only the first seed of its own list founds a cluster, and only when no other seed of
-//! the list knows one; the founder tells others of the cluster only when it will remember it
-//! itself. Every other node asks until a seed answers with a cluster.
+//! Guarantees: only a node that is first in its own seed list bootstraps a cluster, and only if no
+//! other seed reports one. It announces the cluster only after persisting it. All other nodes poll
+//! the seeds until one reports a cluster.
 //!
-//! How the start orders of the seeds a, b, c (in that order, in every list) end:
+//! With the seed list a, b, c on every node:
 //!
-//! - a before the others: they refuse connections; after `patience_ms` of that, a founds. The
-//!   others find the cluster when they start.
-//! - a after the others: both say "no cluster"; a founds at once and tells its seeds, which ask at
-//!   once.
-//! - a dies while founding: no node heard of the cluster before it was durable. a remembers it, or
-//!   founds another one, which is the only one.
-//! - a was wiped: b or c answers with the cluster, and a joins it. They may be restarting at the
-//!   same time, so a does not believe a refused connection at once.
-//! - a restarts with its memory: it does not need this module.
+//! - a starts first: its connections are refused, and it bootstraps after `seed_timeout_ms`. The
+//!   others join when they start.
+//! - a starts last: b and c report no cluster, so a bootstraps immediately and notifies them, and
+//!   they join.
+//! - a crashes while bootstrapping: the cluster was not announced before it was durable, so a
+//!   either recovers it or bootstraps another. Only one cluster exists.
+//! - a was wiped: b or c reports the cluster, and a joins it. They may be restarting too, which is
+//!   why a waits after a refused connection.
+//! - a restarts with its state: this module is not involved.
 //!
-//! If lists disagree about the first seed: of two nodes that would found, the one with the smaller
-//! id does and the other waits, if they can reach one another.
+//! If the seed lists disagree and two nodes would bootstrap, the one with the smaller id does and
+//! the other waits, provided that they can reach each other.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -27,35 +27,33 @@ use super::{
 use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
 
-/// How many questions to each seed are remembered. An answer that comes later than this many
-/// further questions is ignored.
+/// Number of recent requests tracked per seed. Responses to older requests are ignored.
 const QUESTIONS_REMEMBERED: usize = 4;
-/// A seed that left this many questions unanswered counts as silent in the explanation why the node
-/// is not ready.
+/// After this many requests without a response, the not-ready reason lists a seed as unresponsive.
 const QUESTIONS_UNTIL_SILENT: u32 = 3;
 
-/// What this node knows about the beginning of its cluster.
+/// The state of cluster discovery and bootstrap on this node.
 #[derive(Debug)]
 pub(super) struct Birth {
     seeds: Vec<Seed>,
-    /// The first address of the configured list, for people.
+    /// The first configured seed address, for status messages.
     first: Option<Address>,
     is_first: bool,
     started_ms: Option<u64>,
     next_question_ms: u64,
-    /// Until this time, this node lets a node with a smaller id found the cluster.
+    /// Until this time, this node defers bootstrapping to a node with a smaller id.
     yield_until_ms: u64,
-    /// The round of each question, and the seed that it went to.
+    /// The gossip round and seed index of each recent request.
     questions: VecDeque<(u64, usize)>,
-    /// The revision that must be durable before this node tells others of the cluster.
+    /// The revision that must be durable before the new cluster is announced.
     founding: Option<u64>,
-    /// The nodes that asked before there was a cluster: this node tells them when there is one.
+    /// Nodes that tried to join before the cluster existed. They are notified once it does.
     waiting: BTreeMap<NodeId, Address>,
-    /// When to ask for that revision again; 0: it has not been asked for.
+    /// When to retry persisting `pending_revision`, or 0 if no retry is scheduled yet.
     insist_after_ms: u64,
-    /// Whether this node founded its cluster, in this run.
+    /// Whether this process bootstrapped its cluster.
     pub(super) has_founded: bool,
-    /// Whether a seed was alive and waiting when this node founded.
+    /// Whether another seed was waiting for a cluster when this node bootstrapped.
     has_company: bool,
     company_until_ms: u64,
     patience_ms: u64,
@@ -68,13 +66,13 @@ struct Seed {
     outcome: Outcome,
 }
 
-/// The result of asking a seed.
+/// The latest result of polling a seed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Outcome {
     Unknown,
     Unreachable,
     NoCluster,
-    /// The address leads back to this node.
+    /// The seed address resolves to this node.
     Myself,
 }
 
@@ -106,23 +104,24 @@ impl Birth {
         }
     }
 
-    /// The seeds' addresses, without this node's own.
+    /// Returns the seed addresses, excluding this node's own.
     pub(super) fn addresses(&self) -> impl Iterator<Item = &Address> {
         let others = self.seeds.iter().filter(|seed| seed.outcome != Outcome::Myself);
         others.map(|seed| &seed.address)
     }
 
-    /// Whether this node founds a cluster if no seed has one.
+    /// Returns whether this node would bootstrap a cluster if no seed has one.
     pub(super) fn may_found(&self) -> bool {
         self.is_first
     }
 
-    /// Whether this node may tell others of its cluster.
+    /// Returns false while a newly bootstrapped cluster is not persisted yet and must not be
+    /// announced.
     pub(super) fn is_durable(&self) -> bool {
         self.founding.is_none()
     }
 
-    /// A revision is durable. Returns whether the founder was waiting for it.
+    /// Records that `revision` is durable. Returns true if that completes the bootstrap.
     pub(super) fn on_durable(&mut self, revision: u64, now_ms: u64) -> bool {
         let done = self.founding.is_some_and(|founding| revision >= founding);
         if done {
@@ -132,22 +131,23 @@ impl Birth {
         done
     }
 
-    /// Whether seeds that were waiting when this node founded are about to join.
+    /// Returns whether seeds that were waiting at bootstrap are still expected to join shortly.
     pub(super) fn expects_others(&self, now_ms: u64) -> bool {
         self.has_company && now_ms < self.company_until_ms
     }
 
-    /// Asks the seeds again without waiting, because another node knows more than before.
+    /// Polls the seeds on the next tick, because a peer has shown that a cluster exists.
     pub(super) fn ask_soon(&mut self) {
         self.next_question_ms = 0;
     }
 
-    /// The message of this round was not delivered. Returns whether it was a question to a seed.
+    /// Marks the seed polled in `round` as unreachable. Returns false if that round was not a seed
+    /// poll.
     pub(super) fn on_unreachable(&mut self, round: u64) -> bool {
         self.settle(round, Outcome::Unreachable)
     }
 
-    /// The question of this round came back to its sender.
+    /// Records that the seed polled in `round` is this node itself.
     pub(super) fn on_myself(&mut self, round: u64) {
         if self.settle(round, Outcome::Myself) {
             let myself = |seed: &Seed| {
@@ -157,24 +157,24 @@ impl Birth {
         }
     }
 
-    /// The seed asked in this round knows no cluster.
+    /// Records that the seed polled in `round` is not in a cluster.
     pub(super) fn on_no_cluster(&mut self, round: u64) {
         self.settle(round, Outcome::NoCluster);
     }
 
-    /// A node looks for a cluster, and this node has none to offer yet.
+    /// Records a node that wants to join before this node has a cluster.
     pub(super) fn on_asked(&mut self, from: NodeId, address: &Address) {
         if self.waiting.len() < MAX_MEMBERS || self.waiting.contains_key(&from) {
             self.waiting.insert(from, address.clone());
         }
     }
 
-    /// Takes the nodes that asked before there was a cluster.
+    /// Drains the nodes that tried to join before the cluster existed.
     pub(super) fn waiting(&mut self) -> BTreeMap<NodeId, Address> {
         std::mem::take(&mut self.waiting)
     }
 
-    /// A node with a smaller id would found a cluster, too: this node lets it.
+    /// Postpones bootstrapping, because a node with a smaller id is also about to bootstrap.
     pub(super) fn yield_to(&mut self, now_ms: u64, patience_ms: u64) {
         self.yield_until_ms = now_ms + patience_ms;
     }
@@ -191,7 +191,8 @@ impl Birth {
         true
     }
 
-    /// Whether every other seed had enough time to answer.
+    /// Returns whether this node is the first seed, is not deferring to a peer, and every other
+    /// seed has reported no cluster or timed out.
     fn is_time_to_found(&self, now_ms: u64) -> bool {
         let waited_ms = now_ms.saturating_sub(self.started_ms.unwrap_or(now_ms));
         let settled = self.seeds.iter().all(|seed| match seed.outcome {
@@ -202,7 +203,7 @@ impl Birth {
         self.is_first && settled && now_ms >= self.yield_until_ms
     }
 
-    /// Why a node that looks for a cluster is not ready.
+    /// Returns the not-ready reason of a node that is still discovering its cluster.
     pub(super) fn not_ready(&self) -> NotReady {
         let outcome = |outcome| self.seeds.iter().any(|seed| seed.outcome == outcome);
         let mute = |seed: &Seed| match seed.outcome {
@@ -222,9 +223,9 @@ impl Birth {
 }
 
 impl Membership {
-    /// The seeds that may know an older cluster of this first seed: they have not denied it, and have not
-    /// joined this one. Seeds may be listed under other addresses than their own, so there are none once
-    /// the cluster has had a member for each.
+    /// Returns the seeds that may belong to an earlier cluster of this first seed: they have
+    /// neither reported having no cluster nor joined this one. Seeds may be listed under aliases,
+    /// so the result is empty once the cluster has as many members as seeds.
     pub fn silent_seeds(&self) -> Vec<&Address> {
         let birth = &self.birth;
         if !birth.is_first || self.members.len() > birth.addresses().count() {
@@ -238,7 +239,8 @@ impl Membership {
         silent.map(|seed| &seed.address).collect()
     }
 
-    /// One step of looking for a cluster.
+    /// Polls the seeds when due, and bootstraps a cluster if none exists and this node is entitled
+    /// to.
     pub(super) fn seek(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) {
         self.birth.patience_ms = self.pace.patience_ms;
         self.birth.started_ms.get_or_insert(now_ms);
@@ -270,7 +272,7 @@ impl Membership {
         });
     }
 
-    /// Founds a cluster. Other nodes hear of it only when it is durable.
+    /// Bootstraps a new cluster. It is announced only once it is durable.
     fn found(&mut self, cluster: ClusterId) {
         self.cluster = Some(cluster);
         let founder = self.candidate_of(self.me());
@@ -286,7 +288,7 @@ impl Membership {
         self.birth.insist_after_ms = 0;
     }
 
-    /// Asks again for the revision to be made durable, because the store may have failed.
+    /// Periodically repeats the request to persist the new cluster, in case the store write failed.
     pub(super) fn insist(&mut self, now_ms: u64) {
         if self.birth.insist_after_ms == 0 {
             self.birth.insist_after_ms = now_ms + self.pace.patience_ms;
@@ -296,7 +298,8 @@ impl Membership {
         }
     }
 
-    /// Meets a peer that has no cluster either, and lets it found one if it has the smaller id.
+    /// Handles contact with a peer that has no cluster either. Defers to it if it may bootstrap and
+    /// has the smaller id.
     pub(super) fn meet_founder(&mut self, peer: NodeId, may_found: bool, now_ms: u64) {
         if may_found && peer < self.identity.node {
             self.birth.yield_to(now_ms, self.pace.patience_ms);

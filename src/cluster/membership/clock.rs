@@ -1,8 +1,8 @@
-//! How far a peer's wall clock differs from this node's: for people to read, and for the time that
-//! all members share ([`SharedClock`](crate::expiry::SharedClock)).
+//! Estimates the clock offset of each peer, for status output and for the cluster time
+//! ([`ClusterClock`](crate::expiry::ClusterClock)).
 //!
-//! A peer's clock is compared with this node's monotonic time, not with its wall clock. So the
-//! known differences stay valid when an operator sets the wall clock.
+//! Offsets are relative to this node's monotonic clock, so they stay valid when the local wall
+//! clock is stepped.
 
 use std::collections::VecDeque;
 
@@ -11,30 +11,30 @@ use crate::expiry::base_us;
 use crate::id::NodeId;
 use crate::time::Now;
 
-/// How many round trips are used to judge a clock.
+/// Number of round trips kept for estimating a peer's clock offset.
 const CLOCK_SAMPLES: usize = 8;
-/// A round trip longer than this says nothing about a clock.
+/// Samples with a longer round trip are too imprecise and are discarded.
 const LONGEST_ROUND_TRIP_US: u64 = 10_000_000;
 
-/// How far a peer's clock is ahead of this node's monotonic time, from the quickest of the last
-/// round trips (the clock filter of NTP, RFC 5905, section 10).
+/// Estimates the offset of a peer's wall clock from the local monotonic clock, using the fastest
+/// recent round trip (NTP's clock filter, RFC 5905, section 10).
 #[derive(Debug, Default)]
 pub(super) struct ClockFilter {
-    /// Round trip and difference, in microseconds.
+    /// Recent (round-trip time, offset) samples, in microseconds.
     samples: VecDeque<(u64, i64)>,
 }
 
 impl ClockFilter {
-    /// Adds a round trip, measured by this node's wall clock, which is `base_us` ahead of its
-    /// monotonic time.
+    /// Adds a round trip measured with the local wall clock, which is `local_offset_us` ahead of
+    /// the monotonic clock.
     pub(super) fn add(&mut self, sent_us: u64, theirs_us: u64, now_us: u64, base_us: i64) {
         let Some(trip_us) = now_us.checked_sub(sent_us) else {
             return;
         };
         if trip_us <= LONGEST_ROUND_TRIP_US {
             let middle_us = sent_us + trip_us / 2;
-            // The arithmetic wraps, because a peer may claim any time; its clock is only one of
-            // several.
+            // Use wrapping arithmetic, because a peer may report any time. The median limits the
+            // effect of one bad clock.
             let offset_us = theirs_us.wrapping_sub(middle_us) as i64;
             self.samples.push_back((trip_us, offset_us.wrapping_add(base_us)));
             if self.samples.len() > CLOCK_SAMPLES {
@@ -49,17 +49,16 @@ impl ClockFilter {
 }
 
 impl Membership {
-    /// How far the peer's wall clock is ahead of this node's, in microseconds;
-    /// none before the first answer.
+    /// Returns how far the peer's wall clock is ahead of the local one, in microseconds, or `None`
+    /// before its first gossip response.
     pub fn clock_offset_us(&self, node: NodeId, now: Now) -> Option<i64> {
         let theirs_us = self.clocks.get(&node)?.base_us()?;
         Some(theirs_us.wrapping_sub(base_us(now)))
     }
 
-    /// How far the median clock of the members is ahead of this node's monotonic time, in
-    /// microseconds. It covers the members that this node has heard since it started. None while it
-    /// has not heard any other member, unless it is alone. Of two clocks in the middle, the slower
-    /// one counts, so that nothing ends too early.
+    /// Returns how far the median wall clock of the members sampled since startup is ahead of the
+    /// local monotonic clock, in microseconds. Returns `None` if there are peers but no samples
+    /// yet. Uses the lower median, so that nothing expires early.
     pub fn shared_clock_us(&self, now: Now) -> Option<i64> {
         let (mut clocks, mut is_alone) = (vec![base_us(now)], true);
         for member in self.others() {

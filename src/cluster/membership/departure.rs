@@ -1,18 +1,18 @@
-//! Departure: a node leaves, or an operator removes one that is dead.
+//! Graceful decommissioning of this node, and forced removal of a dead node by an operator.
 //!
-//! Promises: no node leaves before it has handed over everything; a node that this one believes to
-//! be up is not removed; the decision spreads like any other change, and outranks whatever a node
-//! does later with the removed disk. The caller stores `persisted()` before it answers the
-//! operator.
+//! Guarantees: a node leaves only after handing off all of its data. A node that the local failure
+//! detector sees as up cannot be removed. A removal spreads by gossip, and overrides any later
+//! restart from the removed node's data directory. The caller must persist the membership record
+//! before it responds to the operator.
 //!
-//! Does not promise that the removed node is dead: that is the operator's word. If the node comes
-//! back, it finds itself removed and serves no clients.
+//! The operator is responsible for the removed node really being dead. If it returns, it learns
+//! that it was removed and serves no clients.
 
 use super::{Gossip, LeaveRefused, Member, Membership, RemoveRefused, Status};
 use crate::id::NodeId;
 
 impl Membership {
-    /// This node begins to leave. A repeated request changes nothing.
+    /// Starts decommissioning this node. Idempotent.
     pub fn leave(&mut self) -> (Result<(), LeaveRefused>, Vec<Gossip>) {
         let result = self.begin_to_leave();
         self.settle_layouts();
@@ -37,7 +37,7 @@ impl Membership {
         Ok(())
     }
 
-    /// Marks a dead member removed, at once.
+    /// Immediately marks a dead member as removed.
     pub fn remove(&mut self, node: NodeId) -> (Result<(), RemoveRefused>, Vec<Gossip>) {
         let result = self.mark_removed(node);
         self.settle_layouts();
@@ -64,10 +64,9 @@ impl Membership {
         Ok(())
     }
 
-    /// Ends the departure of a leaving node, if its data is where it belongs: the latest layout
-    /// does without the node, every other counted member that is alive holds what that layout gives
-    /// it and reads from it, and the caller says that this node `holds_nothing` that others lack.
-    /// Call it regularly.
+    /// Completes decommissioning once this node is not in the newest layout, every live member that
+    /// counts toward layout changes has synced that layout and reads from it, and the caller
+    /// reports that no data is left to hand off (`is_drained`). Call periodically.
     pub fn try_depart(&mut self, holds_nothing: bool) -> Vec<Gossip> {
         if self.me().status == Status::Leaving && holds_nothing && self.is_done_without() {
             let me = self.me_mut();
@@ -84,8 +83,8 @@ impl Membership {
             return false;
         };
         let named = newest.layout.nodes().contains(&self.identity.node);
-        // This node reads from the layout itself, which shows that the members that are down hold
-        // what they should, too.
+        // If this node already reads from the newest layout, the members that are down must have
+        // synced it too.
         let mut others =
             self.others().filter(|member| self.counts(member) && self.is_up(member.node));
         !named

@@ -1,11 +1,11 @@
-//! Faults, and reasons for not being ready, in words that say what to do about them.
+//! Membership faults and not-ready reasons, with messages that include the remedy.
 
 use std::sync::Arc;
 
 use super::Address;
 use crate::id::ClusterId;
 
-/// A fault that only an operator can repair.
+/// A membership problem that needs an operator's attention.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, thiserror::Error)]
 pub enum Fault {
     #[error(
@@ -68,7 +68,7 @@ pub enum Fault {
     Removed,
 }
 
-/// Why a node does not serve yet, and what to do if it stays so.
+/// The reason why a node is not ready to serve clients.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum NotReady {
     #[error("asking the seeds for a cluster")]
@@ -103,7 +103,7 @@ pub enum NotReady {
     Fault(Fault),
 }
 
-/// Why this node refuses to leave.
+/// The reason why this node cannot be decommissioned.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum LeaveRefused {
     #[error(
@@ -115,7 +115,7 @@ pub enum LeaveRefused {
     NoCluster,
 }
 
-/// Why an operator cannot remove another node.
+/// The reason why a node cannot be removed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum RemoveRefused {
     #[error("no member has this name or id; GET /v1/cluster lists them")]

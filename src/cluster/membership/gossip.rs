@@ -1,21 +1,21 @@
-//! Gossip: what members tell one another, to which members, and how a node merges what it hears.
+//! The gossip protocol: messages, peer selection and message handling.
 //!
-//! An exchange has up to four legs:
+//! An exchange has up to four messages:
 //!
 //! ```text
-//! a ── Summary: members' pulses, layout and catalog by their digests ───▶ b
-//! a ◀─ News: what a lacks; what b wants; b's catalog in short ─────────── b
-//! a ── News: what b wanted; what b lacks of the catalog; what a wants ──▶ b
-//! a ◀─ News: what a wanted of the catalog ────────────────────────────── b
+//! a ── Digest: member heartbeats, layout digest, catalog digest ─────────────▶ b
+//! a ◀─ Delta: state a is missing; b's requests; b's catalog entry digests ──── b
+//! a ── Delta: state b requested; differing catalog entries; a's requests ────▶ b
+//! a ◀─ Delta: the catalog entries that a requested ─────────────────────────── b
 //! ```
 //!
-//! The last two are sent only if there is anything to say. Nodes compare the catalog part by part,
-//! as they do members; nodes of 0.1 send all of it.
+//! The last two are sent only if needed. Catalogs are compared entry by entry, like members, except
+//! that 0.1 nodes send the full catalog.
 //!
-//! Promises: merging is commutative, associative and idempotent, so loss, repetition and reordering
-//! only cost time; when two nodes know the same, they exchange only two messages of some forty
-//! bytes per member. In each round a node chooses one random live peer; a change goes to three at
-//! once, and on from each of them. A node takes nothing from another cluster.
+//! Guarantees: merging is commutative, associative and idempotent, so message loss, duplication and
+//! reordering only delay convergence. Two nodes in sync exchange just two messages, of about 40
+//! bytes per member. A regular round goes to one random live peer; a change is pushed to three
+//! immediately, and each of them forwards it. State from another cluster is never merged.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -29,47 +29,49 @@ use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
 use crate::time::Now;
 
-/// To how many peers a change goes at once: with three, all of a thousand nodes have it after some
-/// seven hops.
+/// Number of peers to which a change is pushed immediately. With three, it reaches a thousand nodes
+/// in about seven hops.
 const FANOUT: usize = 3;
-/// How many rounds pass, on average, between two contacts to a seed that is no live member: it may
-/// know a part of the cluster that this node cannot see any more.
+/// Average number of rounds between contacts with a seed that is not a live member. Such a seed may
+/// be on the other side of a network partition.
 const ROUNDS_PER_SEED: u64 = 8;
-/// After this many rounds without an answer, a node that was away serves again: all other members
-/// seem to be gone, and writes are never refused for that.
+/// A restarted or paused node resumes serving after this many gossip rounds without a response. All
+/// peers then appear to be down, which must not make it reject writes.
 const ROUNDS_ALONE: u32 = 3;
-/// A node that did nothing for this many rounds, and for `AWAY_MS`, was away.
+/// A gap between ticks counts as a process pause if it exceeds this many gossip intervals and
+/// `MIN_PAUSE_THRESHOLD_MS`.
 const ROUNDS_AWAY: u64 = 5;
-/// See `ROUNDS_AWAY`: this matters in clusters with short rounds.
+/// Minimum gap between ticks that counts as a process pause. Matters when the gossip interval is
+/// short.
 const AWAY_MS: u64 = 1_000;
-/// What members tell one another about the cluster.
+/// A message of the gossip protocol.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub enum GossipMessage {
     Summary(Box<Summary>),
     News(Box<News>),
 }
 
-/// First leg: a summary of what the sender knows. A node without a cluster asks its seeds with it,
-/// too.
+/// Opens a gossip exchange by summarizing the sender's state. A node without a cluster also sends
+/// it to poll its seeds.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Summary {
-    /// The number of the round, which the answer repeats.
+    /// The sender's round number, echoed in the response.
     pub round: u64,
-    /// None: the sender looks for a cluster.
+    /// The sender's cluster, or `None` if it is still discovering one.
     pub cluster: Option<ClusterId>,
-    /// Where the sender is reached.
+    /// The sender's advertised address.
     pub address: Address,
     /// The sender's wall clock.
     pub wall_us: u64,
-    /// Whether the sender founds a cluster if no seed has one.
+    /// Whether the sender would bootstrap a cluster if no seed has one.
     pub may_found: bool,
-    /// All members, in the order of their ids.
+    /// The heartbeat state of all members, in id order.
     pub members: Vec<Pulse>,
-    /// Version and digest of the latest layout; (0, 0) without one.
+    /// Version and digest of the sender's newest layout, or (0, 0) if it has none.
     pub layout: (u64, u128),
-    /// The catalog's digest as 0.1 makes it.
+    /// The catalog digest as release 0.1 computes it.
     pub catalog: u64,
-    /// The catalog's digest as later releases make it; none from a node of 0.1.
+    /// The catalog digest as later releases compute it. `None` from a 0.1 node.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -77,32 +79,34 @@ pub struct Summary {
     pub parts: Option<u64>,
 }
 
-/// The later legs: what the receiver lacks.
+/// Sent in response to a gossip digest or to another delta, with the state that the receiver is
+/// missing.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct News {
-    /// None: the sender has no cluster either.
+    /// The sender's cluster, or `None` if it has none yet.
     pub cluster: Option<ClusterId>,
-    /// Where the sender is reached.
+    /// The sender's advertised address.
     pub address: Address,
     /// The sender's wall clock.
     pub wall_us: u64,
-    /// As in a summary.
+    /// Whether the sender would bootstrap a cluster if no seed has one.
     pub may_found: bool,
-    /// The summary that this answers; none in the third leg.
+    /// The digest that this delta responds to. `None` in the later messages of an exchange.
     pub answers: Option<Answered>,
-    /// Entries that the receiver does not have, or of an older incarnation.
+    /// Full entries of members that the receiver does not know, or knows only in an older
+    /// incarnation.
     pub members: Vec<Member>,
-    /// The changed fields of entries that the receiver has.
+    /// Newer heartbeat state for members that the receiver already knows.
     pub pulses: Vec<Pulse>,
-    /// All layouts that the sender has at hand, ascending, if the receiver lacks the latest one; at
-    /// most `MAX_LAYOUTS`.
+    /// The sender's retained layouts in ascending order, if the receiver does not have the newest.
+    /// At most `MAX_LAYOUTS`.
     pub layouts: Vec<Layout>,
-    /// What the receiver lacks of the catalog. To and from nodes of 0.1, this is the whole catalog.
+    /// The catalog entries that the receiver needs, or the full catalog if either side runs 0.1.
     pub catalog: Option<Catalog>,
-    /// What the sender asks for in return.
+    /// The state that the sender requests in return.
     pub wants: Wants,
-    /// The digests of the sender's catalog, if it differs from the receiver's. The receiver sends
-    /// the parts that it knows better, and asks for the others.
+    /// The sender's catalog entry digests, if the catalogs differ. The receiver sends its differing
+    /// entries and requests the sender's.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -110,22 +114,22 @@ pub struct News {
     pub parts: Option<Vec<PartDigest>>,
 }
 
-/// The summary that a news message answers.
+/// Identifies the gossip digest that a delta responds to.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Answered {
     pub round: u64,
-    /// The summary's `wall_us`, to compute the difference of the clocks.
+    /// The digest's `wall_us`, echoed for estimating the clock offset.
     pub wall_us: u64,
 }
 
-/// What one side asks of the other.
+/// The state that one side of a gossip exchange requests from the other.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Wants {
     pub members: Vec<NodeId>,
     pub layouts: bool,
-    /// The whole catalog: nodes of 0.1 ask for it in this way, and are asked so.
+    /// Requests the full catalog. Used only if either side runs 0.1.
     pub catalog: bool,
-    /// Parts of the catalog, by their ids.
+    /// Ids of the requested catalog entries.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -139,7 +143,7 @@ impl Wants {
     }
 }
 
-/// When the next rounds are due, and whether this node knows the present state of the cluster.
+/// Schedules gossip rounds and tracks whether this node has caught up with the cluster state.
 #[derive(Debug)]
 pub(super) struct Rounds {
     first: u64,
@@ -149,17 +153,17 @@ pub(super) struct Rounds {
     urgent: bool,
     greet_seeds: bool,
     caught_up: bool,
-    /// Whether this node only waits for parts of the catalog before it knows that state.
+    /// Whether only the requested catalog entries are missing before this node has caught up.
     awaits_parts: bool,
     alone: u32,
     ticked_ms: Option<u64>,
 }
 
 impl Rounds {
-    /// The numbers of rounds begin at a random one, so that an answer to an earlier life of this
-    /// node does not count for this one.
+    /// Creates a schedule whose round numbers start at a random value, so that responses to a
+    /// previous incarnation are not mistaken for current ones.
     pub(super) fn new(start_dice: u64) -> Self {
-        // Half of the range is left, so the numbers never run out.
+        // Start in the lower half of the range, so that round numbers never overflow.
         let first = start_dice >> 1;
         Rounds {
             first,
@@ -175,12 +179,12 @@ impl Rounds {
         }
     }
 
-    /// Something changed, so the next round begins early.
+    /// Schedules an early gossip round to spread a change.
     pub(super) fn hurry(&mut self) {
         self.urgent = true;
     }
 
-    /// The next round also goes to all seeds.
+    /// Makes the next gossip round also contact all seeds.
     pub(super) fn greet_seeds(&mut self) {
         self.greet_seeds = true;
     }
@@ -194,7 +198,7 @@ impl Rounds {
         self.caught_up
     }
 
-    /// The number that the next round will have.
+    /// Returns the next round's number without allocating it.
     pub(super) fn upcoming(&self) -> u64 {
         self.next
     }
@@ -210,7 +214,7 @@ impl Rounds {
 }
 
 impl Membership {
-    /// Begins the rounds that are due.
+    /// Starts a regular or expedited gossip round if one is due.
     pub(super) fn gossip(&mut self, now_ms: u64, now_us: u64, dice: &mut dyn FnMut() -> u64) {
         let regular = now_ms >= self.gossip.due_ms;
         let urgent = self.gossip.urgent && now_ms >= self.gossip.urgent_due_ms;
@@ -220,12 +224,13 @@ impl Membership {
         let caught_up = self.gossip.caught_up;
         let peers = self.draw_peers(if urgent || !caught_up { FANOUT } else { 1 }, dice);
         if regular {
-            // An eighth of jitter keeps nodes that started together from staying in step.
+            // Add up to 1/8 interval of jitter, so that nodes that started together do not stay
+            // synchronized.
             let jitter_ms = dice() % (self.pace.gossip_interval_ms / 8).max(1);
             self.gossip.due_ms = now_ms + self.pace.gossip_interval_ms + jitter_ms;
             self.me_mut().heartbeat += 1;
             if self.history.awaits_disk() {
-                // The store may have failed, so the node asks it again.
+                // Request persistence again, in case the store write failed.
                 self.asked_revision = 0;
             }
             if !caught_up {
@@ -248,7 +253,7 @@ impl Membership {
         }
     }
 
-    /// Random live peers; if this node believes none to be alive, random ones.
+    /// Picks up to `count` random live peers, or random peers of any state if none is up.
     fn draw_peers(&self, count: usize, dice: &mut dyn FnMut() -> u64) -> Vec<(NodeId, Address)> {
         let all = || self.others().map(|member| (member.node, member.address.clone()));
         let mut peers: Vec<(NodeId, Address)> =
@@ -265,7 +270,8 @@ impl Membership {
         peers
     }
 
-    /// Contacts all seeds that are no live members, or one of them.
+    /// Sends a digest to all seeds that are not live members, or to a random one, and to any nodes
+    /// waiting to join.
     fn contact_seeds(&mut self, all: bool, now_us: u64, dice: &mut dyn FnMut() -> u64) {
         let is_live_member = |address: &Address| {
             self.others().any(|m| m.address == *address && self.detector.is_up(m.node))
@@ -286,7 +292,8 @@ impl Membership {
         }
     }
 
-    /// If this node did not run for a while, it does not know the present state of the cluster.
+    /// Marks this node as not caught up if its process was paused. On the first tick, registers the
+    /// persisted members with the failure detector instead.
     pub(super) fn notice_pause(&mut self, now_ms: u64) {
         let Some(ticked_ms) = self.gossip.ticked_ms.replace(now_ms) else {
             let remembered: Vec<NodeId> = self.others().map(|member| member.node).collect();
@@ -305,7 +312,7 @@ impl Membership {
         self.history.newest().map_or((0, 0), |placed| placed.stamp)
     }
 
-    /// A summary of what this node knows, under a new round number.
+    /// Builds a digest of this node's state with a new round number.
     pub(super) fn summary(&mut self, now_us: u64) -> Summary {
         let round = self.gossip.next_round();
         Summary {
@@ -327,8 +334,8 @@ impl Membership {
             return;
         }
         if !self.birth.is_durable() {
-            // If this node died at this moment, both "I have a cluster" and "I have none" would
-            // turn out wrong. The other node will ask again.
+            // Do not respond until the bootstrap is durable: a crash could falsify either response.
+            // The peer will retry.
             return;
         }
         match (self.cluster, summary.cluster) {
@@ -339,8 +346,8 @@ impl Membership {
                 self.send_news(from, summary.address, news);
             }
             (None, Some(_)) => {
-                // The other node has a cluster. This node joins only the cluster of a seed, or of a
-                // node that knows it from before.
+                // The peer is in a cluster. Join only through a seed, or through a peer that
+                // already lists this node as a member.
                 self.birth.ask_soon();
                 if summary.members.iter().any(|pulse| pulse.node == self.identity.node) {
                     let message = GossipMessage::Summary(Box::new(self.summary(now_us)));
@@ -349,7 +356,7 @@ impl Membership {
             }
             (Some(ours), Some(theirs)) if ours != theirs => {
                 self.fault(Fault::OtherCluster { address: summary.address.clone(), theirs, ours });
-                // The news make the other side report the same fault.
+                // Respond anyway, so that the peer also reports the cluster id mismatch.
                 let news = self.news(Some(&summary), now_us);
                 self.send_news(from, summary.address, news);
             }
@@ -359,7 +366,8 @@ impl Membership {
                     news.wants.members = self.merge_pulses(&summary.members, now_ms);
                     self.on_heard(from, now_ms);
                 } else {
-                    // The other node will have another incarnation once it has joined.
+                    // Request the peer's full entry, because its incarnation may change when it
+                    // joins.
                     news.wants.members = vec![from];
                 }
                 let seeks = theirs.is_none();
@@ -380,7 +388,7 @@ impl Membership {
         for member in news.members {
             self.merge_member(member, now_ms);
         }
-        // Whole entries that this node would have to ask for come with the next round.
+        // Missing member entries are not requested here; the next round delivers them.
         let _wanted = self.merge_pulses(&news.pulses, now_ms);
         for layout in news.layouts.into_iter().take(MAX_LAYOUTS) {
             self.merge_layout(layout, &news.address);
@@ -398,9 +406,10 @@ impl Membership {
         let (better, lacking) = self.catalog.compare(&theirs);
         self.on_heard(from, now_ms);
         if let Some(answered) = answered {
-            // A node that answers a round has taken in its summary.
+            // A response proves that the peer has merged that round's digest, including any
+            // departure announced in it.
             self.farewell = self.farewell.filter(|&first| answered.round < first);
-            // This node cannot serve before it knows the tables that the others know.
+            // This node must not serve until it has the peer's catalog entries.
             self.gossip.awaits_parts = !lacking.is_empty() && !self.gossip.caught_up;
             if lacking.is_empty() {
                 self.gossip.caught_up();
@@ -429,7 +438,8 @@ impl Membership {
         self.send_news(from, news.address, reply);
     }
 
-    /// Whether news come from this node's cluster. A node without one may join theirs by this.
+    /// Returns whether `delta` comes from this node's cluster. A node without a cluster may join
+    /// the sender's as a result.
     fn is_of_cluster(
         &mut self,
         from: NodeId,
@@ -450,13 +460,14 @@ impl Membership {
                 self.fault(Fault::OtherCluster { address: news.address.clone(), theirs, ours });
                 false
             }
-            // The other node had no cluster when it wrote this; it will join.
+            // The peer had no cluster when it sent this delta, and will join later.
             (Some(_), None) => false,
             (Some(_), Some(_)) => true,
         }
     }
 
-    /// A message came from a node with this node's id.
+    /// Handles a digest from this node's own id: either its own seed poll, or another node with the
+    /// same name.
     fn on_namesake(&mut self, summary: Summary) {
         if self.gossip.is_mine(summary.round) {
             self.birth.on_myself(summary.round);
@@ -465,7 +476,7 @@ impl Membership {
         }
     }
 
-    /// News without content: the sender, and the summary that it answers.
+    /// Builds a delta that has only the sender's details and the digest that it responds to.
     fn news(&self, answers: Option<&Summary>, now_us: u64) -> News {
         News {
             cluster: self.cluster(),
@@ -483,14 +494,14 @@ impl Membership {
         }
     }
 
-    /// The message goes to the address that the peer has just given, which may be newer than the
-    /// member list.
+    /// Sends a delta to the address that the peer just advertised, which may be newer than the one
+    /// in the member list.
     fn send_news(&mut self, to: NodeId, address: Address, news: News) {
         self.out.push(Gossip::Send { to, address, message: GossipMessage::News(Box::new(news)) });
     }
 
-    /// Adds what the sender of the summary lacks, and what this node wants from it. A node that
-    /// looks for a cluster lacks everything and offers nothing but its catalog.
+    /// Adds the state that the digest's sender is missing, and requests the state that this node is
+    /// missing. A joining node gets everything and contributes only its catalog.
     fn add_missing(&self, news: &mut News, summary: &Summary, seeks: bool) {
         let theirs: BTreeMap<NodeId, &Pulse> = if seeks {
             BTreeMap::new()

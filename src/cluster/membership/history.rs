@@ -1,39 +1,39 @@
-//! The layouts at hand: which one reads use, which ones writes use, and when an old one is dropped.
+//! The layout history: which layout reads use, which layouts writes must reach, and when an old
+//! layout is dropped.
 //!
-//! The data of a new layout is still on its way, so for a while there are several layouts. Each
-//! node tells the others which version it has *seen*, is *synced* to (it holds what that layout
-//! gives it), and *reads* from; the rest follows, as in Garage's layout history. Promises, of all
-//! nodes together:
+//! Data takes time to move to a new layout, so several layouts are retained during a change. As in
+//! Garage's layout history, each node gossips the version that it has *seen*, the version that it
+//! has *synced* (it holds all data assigned to it), and the version that it *reads* from.
 //!
-//! - A node begins to read from a layout only when every counted member is synced to that very
-//!   layout, or when another member reads from it already.
-//! - A node never goes back to reading from an older layout, in one life or, as far as its disk
-//!   remembers, over several.
-//! - A node writes to a layout for as long as a counted member may read from an older one or from
-//!   it, so every read finds every write.
+//! Guarantees:
 //!
-//! The counted members are those that are up or leaving, and those joining that a layout at hand
-//! names; also ids that a layout names and the member list does not know yet. A dead member counts:
-//! until it is back or removed, no node begins to read from a new layout.
+//! - A node starts reading from a layout only once every required member has synced that exact
+//!   layout, or another member already reads from it.
+//! - A node's read layout never moves backwards, even across restarts, unless its disk loses state.
+//! - A node writes to a layout for as long as any required member may read from it or from an older
+//!   one, so read and write quorums always overlap.
 //!
-//! Nodes only ever move to the latest layout at hand. So two proposals of one version do no harm:
-//! the loser may stay among the older ones, but no node begins to read from it, and a node that was
-//! synced to it says so with another tag.
+//! The required members are those with status up or leaving, joining members that appear in a
+//! retained layout, and nodes in a layout that are not in the member list yet. A crashed member is
+//! still required: no node reads from a new layout until it returns or is removed.
 //!
-//! This does not move data, and does not know which node holds what; the machine tells it when a
-//! transfer is done.
+//! Nodes only ever advance to the newest layout, so concurrent proposals of one version are
+//! harmless. The losing proposal may stay in the history, but no node starts reading from it, and a
+//! node that synced it reports a different fingerprint.
+//!
+//! This module moves no data. The protocol state machine reports when a transfer is complete.
 
 use super::member::tag_of;
 use super::{Gossip, Member, Membership, Status};
 use crate::id::NodeId;
 use crate::layout::Layout;
 
-/// How many layouts are at hand at most. At this limit no further one is proposed: members that are
-/// down hold up the present change, and joins and departures wait until they are back or removed.
-/// If a peer sends more layouts than fit, this node drops the oldest from which it does not read.
+/// Maximum number of retained layouts. At the limit no new layout is proposed, so joins and
+/// departures wait until the down members that block the current change return or are removed. If
+/// gossip exceeds the limit, the oldest layout other than the read layout is dropped.
 pub const MAX_LAYOUTS: usize = 8;
 
-/// A layout and what decides between two of them, which is costly to compute.
+/// A layout with its (version, digest) id, cached because the digest is expensive to compute.
 #[derive(Debug)]
 pub(super) struct Placed {
     pub layout: Layout,
@@ -47,22 +47,21 @@ impl Placed {
     }
 }
 
-/// The layouts at hand, ascending by version, one of each.
+/// The retained layouts, one per version, in ascending order.
 #[derive(Debug, Default)]
 pub(super) struct History {
     placed: Vec<Placed>,
-    /// The version from which this node reads; 0 before there is any.
+    /// The layout version that this node reads from, or 0 if there is none yet.
     reading: u64,
-    /// The revision that must be durable before this node tells others from which layout it reads:
-    /// a crash must not undo what they relied on.
+    /// The revision that must be durable before the new read version is gossiped, so that a crash
+    /// cannot undo what peers rely on.
     announce: Option<u64>,
-    /// Whether members or layouts changed since this node last decided which layouts to read from
-    /// and to drop.
+    /// Whether members or layouts changed since `advance_layouts` last ran.
     unsettled: bool,
 }
 
 impl History {
-    /// The layouts that a disk remembers. `read` is the version from which the node read.
+    /// Restores the history from the persisted layouts and read version.
     pub(super) fn remembered(layouts: Vec<Layout>, read: u64) -> Self {
         let mut history = History::default();
         for layout in layouts {
@@ -77,12 +76,12 @@ impl History {
         self.placed.last()
     }
 
-    /// The version from which this node reads; 0 before there is any.
+    /// Returns the layout version that this node reads from, or 0 if there is none yet.
     pub(super) fn read(&self) -> u64 {
         self.reading
     }
 
-    /// Whether an announcement waits for the disk.
+    /// Returns whether a new read version is waiting to be persisted before it is gossiped.
     pub(super) fn awaits_disk(&self) -> bool {
         self.announce.is_some()
     }
@@ -103,13 +102,13 @@ impl History {
         self.placed.iter().any(|placed| placed.layout.nodes().binary_search(&node).is_ok())
     }
 
-    /// Something changed that may decide which layouts are read or dropped.
+    /// Requests a re-evaluation of which layout to read from and which to drop.
     pub(super) fn unsettle(&mut self) {
         self.unsettled = true;
     }
 
-    /// Takes in a layout. Of two with one version, the one with the greater digest stays. Returns
-    /// false if nothing changed.
+    /// Adds a layout. Of two with the same version, the greater digest wins. Returns false if
+    /// nothing changed.
     fn insert(&mut self, placed: Placed) -> bool {
         let version = placed.stamp.0;
         let place = self.placed.partition_point(|old| old.stamp.0 < version);
@@ -126,7 +125,7 @@ impl History {
         true
     }
 
-    /// Drops layouts beyond the limit.
+    /// Drops the oldest layouts beyond `MAX_LAYOUTS`, except the read layout.
     fn curb(&mut self) {
         while self.placed.len() > MAX_LAYOUTS {
             let reading = self.reading;
@@ -137,29 +136,29 @@ impl History {
 }
 
 impl Membership {
-    /// The layout that reads use; none until this node is in a cluster.
+    /// Returns the layout that reads use, or `None` until this node is in a cluster.
     pub fn reading(&self) -> Option<&Layout> {
         let reading = self.history.at(self.history.reading);
-        // Before the first decision, the oldest layout is the safest choice.
+        // Until a read layout is chosen, the oldest layout is the safest.
         let placed = reading.or_else(|| self.history.placed.first());
         placed.map(|placed| &placed.layout)
     }
 
-    /// The layouts that a write must reach, the latest first: all that are at hand.
+    /// Returns the layouts that a write must reach: all retained layouts, newest first.
     pub fn writing(&self) -> impl Iterator<Item = &Layout> {
         self.history.all().rev().map(|placed| &placed.layout)
     }
 
-    /// Whether this node holds what the layout that reads use gives it. A node that was wiped or
-    /// restored does not, and must not be asked: what it lacks would count as absent.
+    /// Returns whether this node holds all data that the read layout assigns to it. A wiped or
+    /// restored node does not, and must not serve reads, because it would report missing items as
+    /// absent.
     pub fn is_filled(&self) -> bool {
         self.me().layout_synced >= self.history.reading
     }
 
-    /// The version to which this node should sync: the latest one, once every counted member that
-    /// this node believes to be alive has seen it. A transfer that begins then fetches everything
-    /// that the layouts in [`Membership::writing`] give to this node. Call `on_synced` when it is
-    /// done.
+    /// Returns the newest layout version if this node should sync it now, which requires that every
+    /// live required member has seen it. A transfer started then fetches all data that the layouts
+    /// in [`Membership::write_layouts`] assign to this node. Call `on_synced` when it completes.
     pub fn sync_wanted(&self) -> Option<u64> {
         let newest = self.history.newest()?;
         let me = self.me();
@@ -177,9 +176,8 @@ impl Membership {
         (!self.members.values().any(waits_for)).then_some(version)
     }
 
-    /// A transfer is over: this node holds what the layout of this version and digest gives it, and
-    /// what the older ones at hand do. This is ignored if that layout has lost against another one
-    /// of its version meanwhile.
+    /// Records that this node holds all data assigned to it by the given layout and the older
+    /// retained ones. Ignored if the layout has since lost to another proposal of the same version.
     pub fn on_synced(&mut self, version: u64, digest: u128) -> Vec<Gossip> {
         let named = match self.history.at(version) {
             Some(placed) if placed.stamp == (version, digest) => {
@@ -205,20 +203,22 @@ impl Membership {
         self.take()
     }
 
-    /// Takes in a layout that a peer sent or this node proposes.
+    /// Adds a layout that was received from a peer or proposed by this node.
     pub(super) fn take_layout(&mut self, layout: Layout) {
         let placed = Placed::new(layout);
         let version = placed.stamp.0;
         let over = self.history.at(self.history.reading).is_some()
             && version < self.history.placed[0].stamp.0;
         if over || !self.history.insert(placed) {
-            // A layout that is older than all at hand was dropped: no node reads from it.
+            // The layout is already known, or is older than all retained ones and so no longer
+            // read.
             return;
         }
         self.history.curb();
         let newest = self.history.newest().map_or(0, |placed| placed.stamp.0);
         let (reading, me) = (self.history.reading, self.me());
-        // The layout lost against another one, so this node is not synced to that version any more.
+        // If the new layout replaces a same-version layout that this node had synced, retract that
+        // claim.
         let synced = self.history.at(me.layout_synced);
         let retracts = me.layout_synced == version
             && synced.is_some_and(|placed| !me.has_synced(placed.stamp));
@@ -237,8 +237,8 @@ impl Membership {
         self.standing_changed();
     }
 
-    /// Notes that this node holds everything that the latest layout gives it: either that is
-    /// nothing, or this node is the founder and has everything.
+    /// Marks the newest layout as synced without a transfer: it assigns this node no data, or this
+    /// node just bootstrapped the cluster.
     pub(super) fn take_as_synced(&mut self) {
         let newest = self.history.newest();
         let stamp = newest.map_or((0, 0), |placed| placed.stamp);
@@ -251,15 +251,15 @@ impl Membership {
         self.standing_changed();
     }
 
-    /// What this node announces about its layouts changed: other members wait for it, and a restart
-    /// must not undo it.
+    /// Schedules this node's changed layout progress to be persisted and gossiped promptly, since
+    /// other members wait for it.
     fn standing_changed(&mut self) {
         self.history.unsettle();
         self.revision += 1;
         self.gossip.hurry();
     }
 
-    /// Whether a change of layout has to wait for the member.
+    /// Returns whether a layout change must wait for `member`.
     pub(super) fn counts(&self, member: &Member) -> bool {
         match member.status {
             Status::Up | Status::Leaving => true,
@@ -268,14 +268,15 @@ impl Membership {
         }
     }
 
-    /// Whether the member list has all ids that layouts name. The entries of missing ones are on
-    /// their way.
+    /// Returns whether every node in the retained layouts is in the member list. Missing entries
+    /// arrive later by gossip.
     fn knows_all_named(&self) -> bool {
         let mut named = self.history.all().flat_map(|placed| placed.layout.nodes());
         named.all(|node| self.members.contains_key(node))
     }
 
-    /// Decides which layout this node reads from, and which layouts are over.
+    /// Advances the read layout if that is safe, and drops the layouts that no member reads from
+    /// any more.
     pub(super) fn settle_layouts(&mut self) {
         if !std::mem::take(&mut self.history.unsettled) {
             return;
@@ -291,8 +292,8 @@ impl Membership {
         if all_synced {
             reading = reading.max(newest.0);
         }
-        // If another member reads from a layout, every member was synced to it, and all writes
-        // still reach it.
+        // It is safe to follow another member's read layout: every member has synced it, and all
+        // writes still reach it.
         let serves = |member: &&Member| matches!(member.status, Status::Up | Status::Leaving);
         for member in self.members.values().filter(serves) {
             if self.history.at(member.layout_read).is_some() {
@@ -300,7 +301,7 @@ impl Membership {
             }
         }
         if self.history.at(reading).is_none() {
-            // This node is new and has not heard from which layout others read, or its disk was
+            // This node is new and has not learned the peers' read layout yet, or its disk was
             // restored from an old copy.
             reading = oldest;
         }
@@ -321,7 +322,7 @@ impl Membership {
         }
     }
 
-    /// The version from which this node reads is on its disk, so it can tell the others.
+    /// Gossips this node's new read version once it is durable.
     pub(super) fn announce_reading(&mut self, durable: u64) {
         if self.history.announce.is_some_and(|revision| durable >= revision) {
             self.history.announce = None;

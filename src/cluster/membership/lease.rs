@@ -1,41 +1,41 @@
-//! Leases: they show that a directory is older than its node's last deeds.
+//! Heartbeat leases, which detect a data directory that was restored from an old copy.
 //!
-//! A copy of a directory that was made while its node ran looks like the directory of a node that
-//! crashed. So a node notes on disk, some heartbeats ahead, up to which heartbeat it may go. If a
-//! member has heard a later one, the directory is an old copy. Promises: a node announces a
-//! heartbeat only within its lease, except while the disk accepts no writes, and during a burst of
-//! changes; a copy is recognised when it is some seconds old.
+//! A copy taken while a node ran looks like the directory of a node that crashed. A node therefore
+//! persists an upper bound on its heartbeat counter, a few heartbeats in advance. If a peer has
+//! seen a higher heartbeat, the directory is stale.
+//!
+//! Guarantees: a node's heartbeats stay within its lease, except while the disk rejects writes or
+//! during a burst of changes. A copy is detected if it is more than a few seconds old.
 
 use serde::{Deserialize, Serialize};
 
-/// The name of the record under which a store keeps the lease. Releases that do not know it do not
-/// touch it.
+/// Name of the store's metadata record for the heartbeat lease. Older releases ignore it.
 pub const LEASE_RECORD: &str = "lease";
-/// How many heartbeats a lease covers at least: four seconds at the usual pace. A longer lease
-/// would cost fewer writes, but hide more recent copies.
+/// Minimum number of heartbeats per lease: four seconds at the default interval. A longer lease
+/// would need fewer writes, but would miss more recent copies.
 const AHEAD: u64 = 4;
-/// If heartbeats are quicker, a lease covers this much time: a slow disk writes the next lease in
-/// half of it. If a lease is used up early, by a change of layout amid a crash, the node only
-/// compares its items with the others once.
+/// Minimum duration of a lease with short gossip intervals. A slow disk has half of it to write the
+/// next lease. If a layout change exhausts the lease just before a crash, the only cost is one
+/// unnecessary resync.
 const AHEAD_MS: u64 = 2_000;
-/// How many heartbeats the last lease of a life covers: more than there are while a node stops. The
-/// next life recognises copies that were made after that.
+/// Number of heartbeats in the lease written at shutdown: more than a shutdown can use. Later
+/// copies are detected by the next incarnation instead.
 const LAST_AHEAD: u64 = 10_000;
 
-/// Up to which heartbeat a node may go.
+/// A persisted upper bound on the heartbeats that a node may announce.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Lease {
-    /// The incarnation whose heartbeats these are.
+    /// The incarnation that the lease applies to.
     pub incarnation: u64,
-    /// The last heartbeat that the node may announce.
+    /// The highest heartbeat that the node may announce.
     pub heartbeat: u64,
-    /// The wall clock when the lease was taken: the node was alive then.
+    /// Wall-clock time at which the lease was taken, when the node was known to be running.
     pub alive_us: u64,
 }
 
 impl Lease {
-    /// The next lease of a node that is at this heartbeat, if it is time for one. `last` is the
-    /// last lease that it asked the store to write.
+    /// Returns a new lease for a node at the heartbeat in `current`, or `None` if at least half of
+    /// `last` remains. `last` is the latest lease submitted to the store.
     pub fn next(last: Option<Lease>, interval_ms: u64, now: Lease) -> Option<Lease> {
         let ahead = AHEAD.max(AHEAD_MS / interval_ms.max(1));
         let suffices = |last: Lease| {
@@ -44,7 +44,7 @@ impl Lease {
         (!last.is_some_and(suffices)).then_some(now.reaching(ahead))
     }
 
-    /// The last lease of a life that ends in order.
+    /// Returns the final lease to write at a clean shutdown.
     pub fn last(now: Lease) -> Lease {
         now.reaching(LAST_AHEAD)
     }
@@ -53,12 +53,13 @@ impl Lease {
         Lease { heartbeat: self.heartbeat + ahead, ..self }
     }
 
-    /// The stored form: JSON, so that later releases may add to it.
+    /// Encodes the lease as JSON, so that later releases can add fields.
     pub fn to_bytes(self) -> Vec<u8> {
         serde_json::to_vec(&self).expect("three numbers encode into memory")
     }
 
-    /// Reads what [`Lease::to_bytes`] wrote. An unreadable lease proves nothing.
+    /// Decodes the output of [`HeartbeatLease::to_bytes`]. Returns `None` if it is malformed, which
+    /// is treated as having no lease.
     pub fn from_bytes(bytes: &[u8]) -> Option<Lease> {
         serde_json::from_slice(bytes).ok()
     }

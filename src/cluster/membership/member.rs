@@ -1,9 +1,9 @@
-//! A member of the cluster, as the member list describes it and as its own configuration does.
+//! Member list entries, and a node's own configured identity.
 //!
-//! Promises: birth, removal, incarnation, status and heartbeat order two entries of one member, and
-//! the greater entry is the later one, so entries merge like a maximum. A removal outranks whatever
-//! a node does later with the removed disk: only a later birth, of a node with an empty disk,
-//! brings the name back.
+//! Guarantees: two entries for a member are ordered by (join incarnation, removed, incarnation,
+//! status, heartbeat), and merging takes the maximum. A removal therefore overrides any later
+//! restart from the removed data directory. Only rejoining with an empty directory, which raises
+//! the join incarnation, brings the name back.
 
 use std::sync::Arc;
 
@@ -14,26 +14,26 @@ use crate::access::Posture;
 use crate::format;
 use crate::id::NodeId;
 
-/// How many members a list holds, including removed ones: every summary names all of them, and a
-/// thousand take some 40 kilobytes.
+/// Maximum size of the member list, including removed members. Every gossip digest lists them all,
+/// at about 40 KB per thousand.
 pub const MAX_MEMBERS: usize = 1024;
-/// The status of a member. Within an incarnation, a later one in this order replaces an earlier
-/// one.
+/// A member's lifecycle state. Within an incarnation, later variants supersede earlier ones.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub enum Status {
-    /// It waits for a layout that names it, and then for the data that this layout gives it. It
-    /// takes writes as soon as it is named.
+    /// The member is waiting to be included in a layout, and then for its data. It accepts writes
+    /// as soon as it is included.
     Joining,
-    /// Takes part.
+    /// The member has fully joined. This is independent of the failure detector's view.
     Up,
-    /// It hands over what it holds, and serves until that is done.
+    /// The member is handing off its data, and keeps serving until that is done.
     Leaving,
-    /// It is gone for good. Its entry stays, so that old gossip does not revive it.
+    /// The member is permanently gone. Its entry stays as a tombstone, so that stale gossip cannot
+    /// revive it.
     Removed,
 }
 
 impl Status {
-    /// The name in the HTTP API.
+    /// Returns the status name used in the HTTP API.
     pub fn as_str(self) -> &'static str {
         match self {
             Status::Joining => "joining",
@@ -44,34 +44,35 @@ impl Status {
     }
 }
 
-/// One entry of the member list. Only the member itself changes its entry, except for `Removed`,
-/// which any node may write for an operator.
+/// An entry of the member list. Only the member itself updates it, except that any node can set
+/// `Removed` at an operator's request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Member {
     pub node: NodeId,
     pub name: Arc<str>,
-    /// The incarnation in which the node joined with an empty disk: the same for
-    /// as long as it has that disk.
+    /// The incarnation at which the node joined with an empty data directory. Constant for the
+    /// lifetime of that directory.
     pub born: u64,
-    /// Grows with each start of the node. Name, address, weight, zone and wire version never change
-    /// within one incarnation.
+    /// Incremented at each start of the node. Name, address, weight, zone and wire version are
+    /// constant within an incarnation.
     pub incarnation: u64,
     pub status: Status,
     pub address: Address,
     pub weight_milli: u32,
     pub zone: Arc<str>,
     pub wire_version: u32,
-    /// Grows by one with each gossip round, and with each change of the entry.
+    /// Incremented on each gossip round and on each change to the entry.
     pub heartbeat: u64,
-    /// The latest layout version that the member knows.
+    /// The newest layout version that the member has received.
     pub layout_seen: u64,
-    /// The latest layout version whose data the member has; 0: none.
+    /// The newest layout version whose data the member holds, or 0 for none.
     pub layout_synced: u64,
-    /// Which layout of that version it is: there may have been two, see [`tag_of`].
+    /// Identifies the synced layout among concurrent proposals of the same version; see
+    /// [`layout_fingerprint`].
     pub synced_tag: u32,
     /// The version of the layout that the member reads from.
     pub layout_read: u64,
-    /// How closed the member is.
+    /// The member's authentication mode and cluster secret fingerprints.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -79,19 +80,19 @@ pub struct Member {
     pub posture: Posture,
 }
 
-/// What decides between two entries of one member: birth, removal, incarnation,
-/// status and heartbeat.
+/// The sort key for merging two entries of a member: (join incarnation, removed, incarnation,
+/// status, heartbeat).
 pub(super) type Rank = (u64, bool, u64, Status, u64);
 
-/// Distinguishes two layouts of one version that were proposed at once. Thirty-two bits are enough
-/// for that, and every summary carries them for every member.
+/// Truncates a layout digest to 32 bits. That is enough to distinguish concurrent proposals of one
+/// version, and small enough to gossip for every member.
 pub fn tag_of(digest: u128) -> u32 {
     (digest >> 96) as u32
 }
 
 impl Member {
-    /// The entry of a node that starts. `before` is its entry of the life before, and `layout_seen`
-    /// the latest layout version that it remembers.
+    /// Creates the entry of a starting node from its `previous` persisted entry and the newest
+    /// persisted layout version.
     pub(super) fn starting(
         identity: &Identity,
         incarnation: u64,
@@ -117,17 +118,17 @@ impl Member {
         }
     }
 
-    /// What decides between two entries of one member.
+    /// Returns the sort key that decides which of two entries for a member is newer.
     pub(super) fn rank(&self) -> Rank {
         self.pulse().rank()
     }
 
-    /// Whether the member says that it has the data of this very layout.
+    /// Returns whether the member reports having synced the layout with this version and digest.
     pub(super) fn has_synced(&self, stamp: (u64, u128)) -> bool {
         self.layout_synced == stamp.0 && self.synced_tag == tag_of(stamp.1)
     }
 
-    /// The fields of the entry on which layouts depend.
+    /// Returns the fields that affect the progress of a layout change.
     pub(super) fn standing(&self) -> (u64, u64, Status, [u64; 3], u32) {
         let layouts = [self.layout_seen, self.layout_synced, self.layout_read];
         let status = self.status;
@@ -149,7 +150,7 @@ impl Member {
         }
     }
 
-    /// Takes over a later pulse of the same incarnation.
+    /// Applies a newer heartbeat state from the same incarnation.
     pub(super) fn follow(&mut self, pulse: &Pulse) {
         self.status = pulse.status;
         self.heartbeat = pulse.heartbeat;
@@ -161,8 +162,8 @@ impl Member {
     }
 }
 
-/// The part of an entry that changes within an incarnation. A node that has the entry needs nothing
-/// else to update it, so heartbeats cost a few bytes and no second message.
+/// The fields of a member entry that change within an incarnation. They are enough to update a
+/// known entry, so a heartbeat costs a few bytes and no extra round trip.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pulse {
     pub node: NodeId,
@@ -174,7 +175,7 @@ pub struct Pulse {
     pub layout_synced: u64,
     pub synced_tag: u32,
     pub layout_read: u64,
-    /// How closed the member is.
+    /// The member's authentication mode and cluster secret fingerprints.
     #[serde(
         skip_serializing_if = "format::before::<4, _>",
         deserialize_with = "format::since::<4, _, _>"
@@ -187,51 +188,51 @@ impl Pulse {
         (self.born, self.status == Status::Removed, self.incarnation, self.status, self.heartbeat)
     }
 
-    /// Identifies one start of one birth: entries with the same life differ only in the fields of a
-    /// pulse.
+    /// Returns (join incarnation, incarnation). Entries with the same pair differ only in their
+    /// heartbeat state.
     pub(super) fn life(&self) -> (u64, u64) {
         (self.born, self.incarnation)
     }
 }
 
-/// What a node's configuration says about the node.
+/// A node's identity and cluster settings from its configuration.
 #[derive(Clone, Debug)]
 pub struct Identity {
     pub name: Arc<str>,
     pub node: NodeId,
-    /// The address at which other nodes reach it.
+    /// The address that the node advertises to its peers.
     pub address: Address,
-    /// Its weight relative to the others, in thousandths. With zero it holds no data.
+    /// Relative capacity in thousandths. A node with weight 0 holds no data.
     pub weight_milli: u32,
     pub zone: Arc<str>,
-    /// The latest version of the peer protocol that it speaks.
+    /// The newest peer protocol version that the node supports.
     pub wire_version: u32,
-    /// The addresses to ask for a cluster. The node's own may be among them.
+    /// The seed addresses for cluster discovery. May include the node's own address.
     pub seeds: Vec<Address>,
-    /// The number of partitions of a cluster that this node founds; a power of two.
+    /// The partition count to use if this node bootstraps the cluster. A power of two.
     pub partitions: u32,
     pub replicas: u32,
 }
 
-/// The speed of gossip and of all that depends on it. Everything follows from the gossip interval,
-/// so that a cluster with a short one (in a test or a demonstration) is quick in everything.
+/// Membership intervals and timeouts. All derive from the gossip interval, so that a short interval
+/// speeds up everything in tests and demos.
 #[derive(Clone, Copy, Debug)]
 pub struct Pace {
-    /// The time between two rounds of a node.
+    /// Interval between a node's regular gossip rounds.
     pub gossip_interval_ms: u64,
-    /// The time between two attempts to find a cluster at the seeds: 500 ms at most.
+    /// Interval between polls of the seeds during discovery. At most 500 ms.
     pub seek_interval_ms: u64,
-    /// How long the first seed of a list waits for unreachable seeds before it founds a cluster (1
-    /// s at most, twice that for seeds that neither answer nor refuse). Machines that start
-    /// together do not begin to listen at the same moment, and a wiped seed must find the cluster
-    /// that the others still remember.
+    /// How long the first seed waits for unreachable seeds before it bootstraps a cluster: at most
+    /// 1 s, doubled for seeds that time out instead of refusing the connection. Nodes started
+    /// together do not begin listening simultaneously, and a wiped seed must find the existing
+    /// cluster.
     pub patience_ms: u64,
-    /// The time between two extra rounds when something changed.
+    /// Minimum interval between the extra gossip rounds that spread a change.
     pub urgent_interval_ms: u64,
 }
 
 impl Pace {
-    /// The pace that belongs to this gossip interval.
+    /// Derives all timings from the gossip interval.
     pub fn new(gossip_interval_ms: u64) -> Self {
         let gossip_interval_ms = gossip_interval_ms.max(1);
         Pace {
@@ -244,7 +245,7 @@ impl Pace {
 }
 
 impl Default for Pace {
-    /// A round each second.
+    /// Returns the timings for one gossip round per second.
     fn default() -> Self {
         Pace::new(1_000)
     }

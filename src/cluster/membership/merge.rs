@@ -1,18 +1,19 @@
-//! Merging: how messages of other members change what this node knows.
+//! Merges gossiped state into the local membership state.
 //!
-//! Promises: the greater of two entries wins, in whatever order they come; an entry never changes
-//! its name; this node believes nothing that others say about it, except an operator's decision to
-//! remove it, but it reacts to all of it.
+//! Guarantees: the entry with higher precedence wins regardless of arrival order, and an entry
+//! never changes its name. This node never adopts a gossiped entry about itself, except for its
+//! removal by an operator; it refutes newer entries by raising its incarnation.
 
 use super::{Address, Fault, Gossip, MAX_MEMBERS, Member, Membership, News, Pulse, Status};
 use crate::id::{ClusterId, NodeId};
 use crate::layout::Layout;
 
-/// How often another node may claim to be this one before the claims count as those of a second
-/// node. A restored or moved node meets its own past once or twice.
+/// Number of conflicting entries from another address that are tolerated before a duplicate name is
+/// reported. A restored or moved node sees its own old entry once or twice.
 const IMPOSTURES_FORGIVEN: u32 = 2;
 impl Membership {
-    /// Joins the cluster of a node that this one asked. Returns false if it cannot.
+    /// Joins the cluster of a peer that responded to this node's poll. Returns false if a fault
+    /// prevents it.
     pub(super) fn adopt(&mut self, cluster: ClusterId, news: &News) -> bool {
         let past = news.members.iter().find(|member| member.node == self.identity.node);
         if let Some(past) = past {
@@ -23,7 +24,7 @@ impl Membership {
                 });
                 return false;
             }
-            // The members know this node, but it knows nothing: it was wiped.
+            // The cluster has an entry for this node, but the node has no state, so it was wiped.
             let Some(incarnation) = past.incarnation.max(self.me().incarnation).checked_add(1)
             else {
                 self.fault(Fault::Exhausted { address: news.address.clone() });
@@ -43,7 +44,8 @@ impl Membership {
         true
     }
 
-    /// Joins with an empty disk, whatever others remember of an earlier one.
+    /// Rejoins as a node with an empty data directory, superseding all earlier entries for its
+    /// name.
     fn be_born(&mut self, incarnation: u64) {
         let me = self.me_mut();
         me.incarnation = incarnation;
@@ -75,8 +77,8 @@ impl Membership {
             Some(mine) if mine.rank() >= theirs.rank() => return,
             Some(mine) => {
                 if mine.standing() != theirs.standing() {
-                    // A change of layout waits for what all members say about it, so this node
-                    // passes that on at once, like the change itself.
+                    // A layout change waits for every member's progress, so forward the update
+                    // immediately.
                     self.history.unsettle();
                     self.gossip.hurry();
                 }
@@ -97,15 +99,16 @@ impl Membership {
         }
     }
 
-    /// Takes over what is later in entries that this node has. Returns the nodes whose whole
-    /// entries this node must ask for.
+    /// Applies newer heartbeat states to known members. Returns the nodes whose full entries must
+    /// be requested.
     pub(super) fn merge_pulses(&mut self, pulses: &[Pulse], now_ms: u64) -> Vec<NodeId> {
         let mut wanted = Vec::new();
         for pulse in pulses.iter().take(MAX_MEMBERS) {
             match self.members.get_mut(&pulse.node) {
                 None => wanted.push(pulse.node),
                 Some(mine) if mine.rank() >= pulse.rank() => {}
-                // The whole entry shows which node claims to be this one.
+                // A new incarnation requires the full entry, which also reveals any process that
+                // claims this node's identity.
                 Some(mine) if mine.pulse().life() != pulse.life() => wanted.push(pulse.node),
                 Some(mine) => {
                     let mut theirs = mine.clone();
@@ -126,9 +129,9 @@ impl Membership {
         }
     }
 
-    /// An entry about this node: either an operator removed it, or it forgot deeds of its own
-    /// (because its disk was wiped or restored). In the latter case it takes a higher incarnation
-    /// than the entry, as a suspected member does in SWIM (Das, Gupta, Motivala, DSN 2002).
+    /// Handles a gossiped entry about this node. A newer one means that an operator removed the
+    /// node, or that its disk was wiped or restored. In the second case the node takes a higher
+    /// incarnation, like a suspected member in SWIM (Das, Gupta, Motivala, DSN 2002).
     fn face_past(&mut self, theirs: &Member) {
         let me = self.me();
         if theirs.name != me.name {
@@ -138,7 +141,7 @@ impl Membership {
             });
             return;
         }
-        // A removed node has no claims any more, whichever node has its name.
+        // Ignore stale entries. A removed node also no longer defends its name.
         if theirs.rank() <= me.rank() || me.status == Status::Removed {
             return;
         }
@@ -159,18 +162,18 @@ impl Membership {
         }
         let me = self.me_mut();
         me.incarnation = incarnation;
-        // The deeds are those of a later disk than this one, so the birth of that disk counts.
+        // The entry may come from a newer data directory, so adopt its join incarnation.
         me.born = me.born.max(theirs.born);
-        // What this disk holds is older than those deeds, so the node is filled again.
+        // The local data is older than that entry, so the node must be rebuilt.
         me.layout_synced = 0;
         me.synced_tag = 0;
         self.out.push(Gossip::RenewIncarnation);
         self.members_changed();
     }
 
-    /// Other members say that this node was removed. Its rows must not come back: they may be older
-    /// than deletions that all other members have forgotten since. A node without rows, because it
-    /// came with an empty disk, is simply a new one.
+    /// Handles gossip that this node was removed. The node stops serving, because its rows could
+    /// resurrect items whose tombstones were purged since. A node that started empty has no such
+    /// rows, and rejoins as new.
     fn face_removal(&mut self, theirs: &Member) {
         let me = self.me();
         let is_of_this_life = theirs.pulse().life() == me.pulse().life();

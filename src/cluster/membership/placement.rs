@@ -1,39 +1,41 @@
-//! Placement: when a change of the members needs another layout, and which node proposes it.
+//! Decides when a membership change needs a new layout, and which node proposes it.
 //!
-//! The live node with the smallest id does (of those that hold data), once the member list has not
-//! changed for two gossip rounds. So ten nodes that join together cause one change and not ten.
-//! While the layout has fewer nodes than replicas, these rounds take an eighth of the time: every
-//! node holds everything then, a change takes nothing away from any node, and operators wait for
-//! the cluster to form. Two proposals at once do no harm: the greater (version, digest) wins, and
-//! the member list still has what the other proposal wanted, so the next version includes it.
+//! The live data-holding node with the smallest id proposes, once the member list has been stable
+//! for two gossip rounds. Ten nodes that join together therefore cause one layout change, not ten.
+//! While the layout has fewer nodes than replicas, the wait is eight times shorter: every node
+//! holds all data, so no node loses any, and operators are waiting for the cluster to form.
+//!
+//! Concurrent proposals are harmless. The greater (version, digest) wins, and the next version
+//! includes the loser's changes, because they are still in the member list.
 
 use super::{Member, Membership, Status};
 use crate::layout::Candidate;
 
-/// How many rounds without changes of the members must pass before a proposal.
+/// Number of gossip rounds for which the member list must be stable before a layout is proposed.
 const QUIET_ROUNDS: u64 = 2;
-/// How many times shorter a round is while the cluster forms.
+/// Divides the proposal delay while the layout has fewer nodes than replicas.
 const FORMING_HURRY: u64 = 8;
 
-/// For how long the member list has not changed.
+/// Tracks how long the member list has been stable, to debounce layout proposals.
 #[derive(Debug, Default)]
 pub(super) struct Quiet {
     disturbed: bool,
     since_ms: Option<u64>,
-    /// The candidates, the layout and the right to propose for which there was nothing to do.
-    /// Computing a layout is expensive, and most ticks change nothing.
+    /// The candidates, layout id and proposer flag that were last evaluated. Avoids recomputing a
+    /// layout, which is expensive, on ticks where nothing changed.
     checked: Option<(Vec<Candidate>, (u64, u128), bool)>,
 }
 
 impl Quiet {
-    /// The members changed.
+    /// Restarts the debounce timer on the next tick.
     pub(super) fn disturb(&mut self) {
         self.disturbed = true;
     }
 }
 
 impl Membership {
-    /// Proposes the next layout if it is time and this node's turn.
+    /// Proposes a new layout if the member list is stable, the assignment would change and this
+    /// node is the proposer.
     pub(super) fn propose(&mut self, now_ms: u64) {
         if std::mem::take(&mut self.placement.disturbed) {
             self.placement.since_ms = Some(now_ms);
@@ -45,7 +47,7 @@ impl Membership {
         let forming = placed.layout.nodes().len() < placed.layout.replicas() as usize;
         let hurry = if forming { FORMING_HURRY } else { 1 };
         let quiet_ms = QUIET_ROUNDS * self.pace.gossip_interval_ms / hurry;
-        // A node that was away would make its proposal from outdated information.
+        // A node that has not caught up through gossip would propose from stale state.
         if now_ms < since_ms + quiet_ms || !self.gossip.is_caught_up() {
             return;
         }
@@ -64,8 +66,8 @@ impl Membership {
         let named = placed.layout.nodes().contains(&self.identity.node);
         self.placement.checked = Some(situation);
         if suits {
-            // This node will not get more: a node whose share is less than one partition, or whose
-            // weight is zero, takes part without holding any.
+            // A joining node with weight 0, or a share below one partition, will get no data, so it
+            // is already synced.
             if is_joining && !named {
                 self.take_as_synced();
             }
@@ -74,9 +76,9 @@ impl Membership {
         }
     }
 
-    /// Whether this node is the one to propose: the first live one by status and id. Nodes that
-    /// hold data come first, so that a proposal seldom comes from a node that others do not count
-    /// yet.
+    /// Returns whether this node is the layout proposer: the first live member by status and id.
+    /// Nodes in the layout rank first, so that proposals rarely come from a node that its peers do
+    /// not count yet.
     fn is_my_turn(&self) -> bool {
         let placed = self.layout().map_or(&[][..], |layout| layout.nodes());
         let order = |member: &Member| {
@@ -88,8 +90,9 @@ impl Membership {
             && !self.others().any(|member| order(member) < mine && self.is_up(member.node))
     }
 
-    /// The members that may hold data. A member that was up remains one while it is down, because a
-    /// crash is not a departure. A member that never took part must be alive.
+    /// Returns the members eligible to hold data. A member that has joined stays eligible while it
+    /// is down, because a crash is not a departure. A joining member must be up or already in the
+    /// layout.
     fn candidates(&self) -> Vec<Candidate> {
         let placed = self.layout().map_or(&[][..], |layout| layout.nodes());
         let counts = |member: &&Member| match member.status {

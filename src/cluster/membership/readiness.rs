@@ -1,15 +1,15 @@
-//! Whether a node can serve clients, as far as its cluster is concerned.
+//! Readiness checks based on cluster membership.
 
 use super::{Membership, NotReady, Status};
 
 impl Membership {
-    /// Whether the node was away and only waits for a peer's answer, which mostly takes
-    /// milliseconds.
+    /// Returns whether the node was restarted or paused and only needs a gossip response to become
+    /// ready, which usually takes milliseconds.
     pub fn is_catching_up(&self, now_ms: u64) -> bool {
         !self.gossip.is_caught_up() && self.is_ready(now_ms) == Err(NotReady::CatchingUp)
     }
 
-    /// Whether the node can serve, or why not yet.
+    /// Checks whether the node can serve clients, and returns the reason if not.
     pub fn is_ready(&self, now_ms: u64) -> Result<(), NotReady> {
         if let Some(fault) = &self.fatal {
             return Err(NotReady::Fault(fault.clone()));
@@ -26,7 +26,7 @@ impl Membership {
             Status::Joining => return Err(NotReady::Joining),
             Status::Up | Status::Leaving => {}
         }
-        // Data that is written at this moment would be on the founder only.
+        // While the cluster is forming, writes would be stored only on the bootstrap node.
         let alone = self.layout().is_some_and(|layout| layout.nodes().len() == 1);
         let others_wait = self.others().any(|member| member.status == Status::Joining);
         if alone && (others_wait || self.birth.expects_others(now_ms)) {
@@ -38,28 +38,28 @@ impl Membership {
         Ok(())
     }
 
-    /// Whether this node wants clients to come: requests with default settings succeed here, and
-    /// operators may stop the next node without failing reads. A node that does not want clients
-    /// still serves those that come.
+    /// Checks whether clients should be routed to this node: requests with default settings succeed
+    /// here, and a rolling restart can stop the next node without failing reads. A node that fails
+    /// this check still serves the requests that it receives.
     pub fn invites(&self, now_ms: u64) -> Result<(), NotReady> {
         self.is_ready(now_ms)?;
-        // A node that has not heard from any member may be the first to start in a cluster that was
-        // stopped. Some orchestrators start the next node only when this one is ready.
+        // A node with no peer contact may be the first to start after a full shutdown. Report
+        // ready, because some orchestrators start the next node only then.
         if !self.detector.has_heard() {
             return Ok(());
         }
         if !self.others().any(|other| self.is_up(other.node)) {
             return Err(NotReady::Alone);
         }
-        // For the same reason, this node does not wait to be filled by a node that does not run,
-        // except if it is new.
+        // To avoid blocking sequential starts, do not wait for a rebuild while a peer is down,
+        // unless this node started empty.
         let all_run = self.others().all(|other| self.is_up(other.node));
         if !self.is_filled() && (self.came_empty || all_run) {
             return Err(NotReady::Filling);
         }
-        // In a cluster that was just founded, all reads, also those of its tables, go to one node
-        // until all nodes have heard of the next layout. A node that wanted clients before has
-        // served them for long by then.
+        // In a newly bootstrapped cluster, all reads, including those of table metadata, go to one
+        // node until every node uses the next layout. Wait for that only if this node has never
+        // been ready.
         let is_new = self.came_empty && !self.has_invited;
         match is_new && !self.is_read_together() {
             true => Err(NotReady::Forming),
@@ -67,8 +67,8 @@ impl Membership {
         }
     }
 
-    /// Whether all members that are up read from the same layout as this node, and that layout has
-    /// several nodes.
+    /// Returns whether the read layout has several nodes, and every live serving peer reads from it
+    /// or from a newer one.
     fn is_read_together(&self) -> bool {
         let read = self.history.read();
         let mut serving = self.others().filter(|other| {
@@ -79,7 +79,7 @@ impl Membership {
         nodes > 1 && serving.all(|other| other.layout_read >= read)
     }
 
-    /// Remembers that this node wanted clients to come.
+    /// Records whether this node has ever been ready for client traffic.
     pub(super) fn note_invitation(&mut self, now_ms: u64) {
         self.has_invited = self.has_invited || self.invites(now_ms).is_ok();
     }

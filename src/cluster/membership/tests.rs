@@ -1,5 +1,5 @@
-//! Birth, joining and agreement: clusters of real memberships in
-//! virtual time.
+//! Tests bootstrap, joining and gossip convergence with real membership state machines in virtual
+//! time.
 
 use super::*;
 use crate::catalog::TableDefinition;
@@ -79,7 +79,7 @@ fn a_restart_needs_no_seed() {
         (c.layout().expect("in a cluster").version(), c.me().incarnation)
     };
     ABC.iter().for_each(|name| network.stop(name));
-    // The seed list contains only an address where no node listens, and c has another port.
+    // Node c restarts on another port, with a seed list that has only a dead address.
     network.reconfigure("c", "c:2", &["nowhere:1"]);
     network.start("b");
     network.start("c");
@@ -252,7 +252,7 @@ fn the_catalog_spreads_and_settles() {
     let mut network = Network::new(14, Faults::default());
     network.add_all(&ABC, &ABC);
     ABC.iter().for_each(|name| network.start(name));
-    // Before there is a cluster, too, a config file proposes tables.
+    // A config file can propose tables before the cluster exists.
     network.change_catalog("c", |c| c.propose_table("carts", TableDefinition::default()));
     network.settle(&ABC, 3_000).expect("three settle");
     assert!(network.node("a").catalog().table("carts").is_some());
@@ -277,7 +277,7 @@ fn two_proposals_at_once_settle() {
     }
     network.settle(&["a", "b", "c", "d"], 4_000).expect("four settle");
     let version = network.node("a").layout().expect("in a cluster").version();
-    // Each half gets a new node of its own, and proposes a layout with it.
+    // On each side of the network partition, a new node joins and a layout is proposed.
     network.split(&["a", "b", "e"]);
     network.start("e");
     network.start("f");
@@ -292,7 +292,7 @@ fn two_proposals_at_once_settle() {
     assert_ne!(stamp(&network, "a"), stamp(&network, "d"));
     network.heal();
     let now_ms = network.now_ms();
-    // The first version has only one half's new node; the next one has both.
+    // The winning proposal has only one side's new node; the next version has both.
     network.run_until(now_ms + 10_000);
     assert!(network.is_settled(&names), "{}", network.describe());
     assert_eq!(network.node("a").layout().expect("in a cluster").nodes().len(), 6);

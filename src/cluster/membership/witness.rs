@@ -1,12 +1,12 @@
-//! What this node tells other nodes that start, and how this node itself is kept out;
-//! `admission.rs` decides about both.
+//! Membership queries for the admission check: the facts that this node reports to starting peers,
+//! and the exclusion of this node itself.
 
 use super::admission::Known;
 use super::{Address, Fault, Member, Membership};
 use crate::id::NodeId;
 
 impl Membership {
-    /// What this node knows of another one; none if that never was a member.
+    /// Returns this node's record of `node`, or `None` if it was never a member.
     pub fn known(&self, node: NodeId) -> Option<Known> {
         let member = self.members.get(&node)?;
         Some(Known {
@@ -20,13 +20,13 @@ impl Membership {
         })
     }
 
-    /// The time between two heartbeats.
+    /// Returns the interval between gossip rounds, and so between heartbeats.
     pub fn gossip_interval_ms(&self) -> u64 {
         self.pace.gossip_interval_ms
     }
 
-    /// The seeds of a node that is the only member of its cluster, because it would join their
-    /// cluster.
+    /// Returns the seeds whose cluster this node would join. Empty unless it is the only member of
+    /// a cluster without strict tables.
     pub fn would_join(&self) -> Vec<Address> {
         let is_alone = self.cluster.is_some() && self.others().next().is_none();
         let would_join = is_alone && !self.catalog.has_strict();
@@ -34,25 +34,26 @@ impl Membership {
         seeds.cloned().collect()
     }
 
-    /// Whether the member says that it holds everything for which reads ask it.
+    /// Returns whether `node` is up and reports having all data that the read layout assigns to it.
     pub fn holds_its_share(&self, node: NodeId) -> bool {
         let holds = |member: &Member| member.layout_synced >= self.history.read();
         self.is_up(node) && self.members.get(&node).is_some_and(holds)
     }
 
-    /// Why this node has just taken another incarnation: whether its own disk went back in time. The
-    /// other reasons are an empty disk, and a second node of its name.
+    /// Returns whether this node just raised its incarnation because its data directory was rolled
+    /// back, and not because of a wipe or a duplicate name.
     pub fn has_met_own_deeds(&self) -> bool {
         self.impostures == 0 && self.me().born < self.me().incarnation
     }
 
-    /// Keeps this node out, for this reason. Call it before the node takes part in anything.
+    /// Excludes this node from the cluster with a fatal fault. Call before the node starts
+    /// participating.
     pub fn keep_out(&mut self, fault: Fault) {
         self.fatal = Some(fault);
     }
 
-    /// A member begins another life. The last heartbeat that was heard of its earlier life later
-    /// distinguishes an old copy of its directory from the directory.
+    /// Saves the last heartbeat of a member's previous incarnation when it restarts. The admission
+    /// check uses it to detect a stale copy of that member's data directory.
     pub(super) fn note_last_life(&mut self, of: NodeId, next: u64) {
         if let Some(last) = self.members.get(&of)
             && last.incarnation < next

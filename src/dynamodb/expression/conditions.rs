@@ -1,6 +1,6 @@
-//! The grammar of conditions, filters and key conditions, and of a statement's `WHERE`.
+//! The grammar of condition, filter and key condition expressions, and of PartiQL `WHERE` clauses.
 //!
-//! `NOT` binds before `AND`, and `AND` before `OR`.
+//! Operator precedence, from highest to lowest: `NOT`, `AND`, `OR`.
 
 use kinfold_attributes::Value;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
@@ -17,15 +17,15 @@ const COMPARISONS: [(&str, Comparison); 7] = [
     (">", Comparison::Greater),
     (">=", Comparison::AtLeast),
 ];
-/// The functions that are conditions.
+/// The expression functions that return a boolean.
 pub(super) const TESTS: [&str; 5] =
     ["attribute_exists", "attribute_not_exists", "attribute_type", "begins_with", "contains"];
-/// The types that have an order.
+/// The attribute types that support `<`, `>` and `BETWEEN`.
 pub(super) const ORDERED: [&str; 3] = ["S", "N", "B"];
-/// The most values after `IN`.
+/// Maximum number of operands in an `IN` list.
 const MAX_CHOICES: usize = 100;
 
-/// One condition, or several that `join` makes one of.
+/// Combines `conditions` with `join` (AND or OR). A single condition is returned as is.
 pub(super) fn joined(mut all: Vec<Condition>, join: fn(Vec<Condition>) -> Condition) -> Condition {
     match all.len() {
         1 => all.remove(0),
@@ -33,7 +33,7 @@ pub(super) fn joined(mut all: Vec<Condition>, join: fn(Vec<Condition>) -> Condit
     }
 }
 
-/// Refuses limits of `BETWEEN` between which nothing can be.
+/// Fails if the bounds of a `BETWEEN` have different types or are reversed.
 pub(super) fn check_limits(low: &Value, high: &Value) -> Result<()> {
     match low.order(high) {
         None => Err(error::bounds_differ()),
@@ -65,7 +65,7 @@ impl Parser<'_> {
         self.expect(")").map(|()| condition)
     }
 
-    /// A condition that has no other one in it.
+    /// Parses a single predicate: a comparison, function call, `BETWEEN`, `IN` or `IS`.
     fn test(&mut self) -> Result<Condition> {
         if let Some(name) = self.function().filter(|name| name != "size") {
             let arguments = self.arguments(Self::operand)?;
@@ -97,7 +97,7 @@ impl Parser<'_> {
         Ok(if not { condition.negated() } else { condition })
     }
 
-    /// What follows an operand with `BETWEEN` or `IN`.
+    /// Parses the `BETWEEN` or `IN` clause that follows the operand `first`.
     fn range(&mut self, first: Operand) -> Result<Condition> {
         if self.eat("BETWEEN") {
             let low = self.operand()?;
@@ -126,7 +126,7 @@ impl Parser<'_> {
         self.expect(close).map(|()| Condition::In(first, choices))
     }
 
-    /// The condition that a function is.
+    /// Validates a call of a boolean function and converts it into a condition.
     fn call(&mut self, name: &str, arguments: Vec<Operand>) -> Result<Condition> {
         let count = arguments.len();
         let mut arguments = arguments.into_iter();
@@ -206,7 +206,7 @@ impl Parser<'_> {
     }
 }
 
-/// The error for a function that cannot be called where it is.
+/// Returns the error for a function that is unknown or not allowed in this position.
 pub(super) fn no_such_function(name: &str) -> error::Error {
     match TESTS.contains(&name) || ["size", "if_not_exists", "list_append"].contains(&name) {
         true => error::misplaced_function(name),

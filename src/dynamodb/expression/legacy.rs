@@ -1,7 +1,8 @@
-//! The parameters that came before expressions, as the same trees: `Expected`, `KeyConditions`, `QueryFilter`,
-//! `ScanFilter`, `ConditionalOperator`, `AttributeUpdates` and `AttributesToGet`.
+//! Converts DynamoDB's legacy parameters into expression syntax trees: `Expected`, `KeyConditions`,
+//! `QueryFilter`, `ScanFilter`, `ConditionalOperator`, `AttributeUpdates` and `AttributesToGet`.
 //!
-//! Their names are those of whole attributes, whatever dots or reserved words they have.
+//! Names in these parameters always refer to top-level attributes, even if they contain dots or are
+//! reserved words.
 
 use kinfold_attributes::Value;
 use kinfold_attributes::condition::{Comparison, Condition, Operand};
@@ -29,14 +30,14 @@ const OPERATORS: [&str; 13] = [
     "CONTAINS",
 ];
 
-/// Reads a member that is one of these words.
+/// Reads an optional enum parameter. Fails if its value is not in `allowed`.
 fn word(members: &Members<'_>, name: &str, words: &[&'static str]) -> Result<Option<&'static str>> {
     let mut bounds = Bounds::default();
     let word = bounds.word(members, name, words)?;
     bounds.done().map(|()| word)
 }
 
-/// The conditions in a member, as one; none if there are none.
+/// Combines the legacy conditions in `param` into one. Returns `None` if there are no conditions.
 pub fn condition(request: &Members<'_>, member: &str) -> Result<Option<Condition>> {
     let Some(attributes) = request.object(member)? else {
         return Ok(None);
@@ -58,7 +59,8 @@ pub fn condition(request: &Members<'_>, member: &str) -> Result<Option<Condition
     Ok((!all.is_empty()).then(|| joined(all, join)))
 }
 
-/// The operator and the values of an entry of `Expected`, which has a still older form, too.
+/// Returns the operator and operands of an `Expected` entry. Also accepts the older
+/// `Value`/`Exists` form.
 fn expected(
     name: &str,
     said: &Members<'_>,
@@ -114,7 +116,7 @@ fn compare(path: Path, operator: &str, values: Vec<Value>) -> Result<Condition> 
     Ok(Condition::Compare(it, comparison, operand(value)))
 }
 
-/// `AttributeUpdates`.
+/// Converts the legacy `AttributeUpdates` parameter into an update.
 pub fn update(request: &Members<'_>) -> Result<Update> {
     let attributes = request.object("AttributeUpdates")?.unwrap_or_default();
     let one = |name: &str| {
@@ -141,7 +143,8 @@ pub fn update(request: &Members<'_>) -> Result<Update> {
     attributes.names().map(one).collect::<Result<_>>().map(Update)
 }
 
-/// `AttributesToGet`.
+/// Converts the legacy `AttributesToGet` parameter into a projection. Returns `None` if it is
+/// absent.
 pub fn projection(request: &Members<'_>) -> Result<Option<Vec<Path>>> {
     let Some(mut names) = request.get::<Vec<String>>("AttributesToGet")? else {
         return Ok(None);

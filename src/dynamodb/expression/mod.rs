@@ -1,8 +1,8 @@
-//! The expressions of a request, as the trees of `kinfold_attributes`.
+//! Parses DynamoDB expressions into `kinfold_attributes` syntax trees.
 //!
-//! `tokens.rs` cuts a text into tokens. `parser.rs` has paths and placeholders, `conditions.rs` and `updates.rs`
-//! the two grammars, which PartiQL shares. `legacy.rs` makes the same trees of the parameters that came before
-//! expressions, so there is one evaluator.
+//! `tokens` is the lexer, and `parser` handles document paths and placeholders. `conditions` and
+//! `updates` are the two grammars, which PartiQL shares. `legacy` converts the older non-expression
+//! parameters into the same trees, so that one evaluator serves both.
 
 mod conditions;
 mod legacy;
@@ -24,27 +24,28 @@ use crate::members::Members;
 
 const NAMES: &str = "ExpressionAttributeNames";
 const VALUES: &str = "ExpressionAttributeValues";
-/// The longest expression, and the longest placeholder, in bytes.
+/// Maximum length of an expression, in bytes.
 const MAX_BYTES: usize = 4 << 10;
 const MAX_PLACEHOLDER_BYTES: usize = 255;
 
-/// What the placeholders of a request stand for.
+/// The `#name` and `:value` substitutions that a request defines.
 #[derive(Debug, Default)]
 pub struct Placeholders {
     names: BTreeMap<String, String>,
     values: Attributes,
     used: BTreeSet<String>,
-    /// How many bytes were put in their places so far.
+    /// Total size of the names and values substituted so far, in bytes.
     bytes: usize,
 }
 
-/// Reads the expressions of one request, or its legacy parameters.
+/// Parses the expressions of one request, falling back to the equivalent legacy parameters.
 pub struct Expressions<'r, 'j> {
     request: &'r Members<'j>,
     placeholders: Placeholders,
 }
 
-/// The placeholders that a member defines, which begin with this sign.
+/// Returns the placeholder definitions in `param`. Fails if the map is empty, or if a key is
+/// malformed or does not start with `sigil`.
 fn defined<'j>(request: &Members<'j>, member: &str, sign: char) -> Result<Members<'j>> {
     let Some(all) = request.object(member)? else {
         return Ok(Members::default());
@@ -85,7 +86,8 @@ impl Placeholders {
 }
 
 impl<'r, 'j> Expressions<'r, 'j> {
-    /// Begins with a request that may have these legacy parameters, or these expressions.
+    /// Reads the request's placeholders. Fails if the request mixes `legacy_params` with
+    /// `expression_params`, or defines placeholders without an expression.
     pub fn of(request: &'r Members<'j>, legacy: &[&str], modern: &[&str]) -> Result<Self> {
         let given = |all: &[&str]| {
             let given: Vec<&str> = all.iter().copied().filter(|it| request.has(it)).collect();
@@ -105,7 +107,7 @@ impl<'r, 'j> Expressions<'r, 'j> {
         Ok(Expressions { request, placeholders: Placeholders::of(request)? })
     }
 
-    /// Parses the expression in a member, if the request has it.
+    /// Parses the expression in `param` with `grammar`. Returns `None` if the parameter is absent.
     fn parse<T>(
         &mut self,
         member: &str,
@@ -124,7 +126,8 @@ impl<'r, 'j> Expressions<'r, 'j> {
         parsed.map(Some).map_err(|error| error::in_expression(member, error.message))
     }
 
-    /// The condition in an expression, or in the legacy parameter for the same.
+    /// Parses the condition expression in `param`, or else its `legacy` equivalent. Returns `None`
+    /// if both are absent.
     pub fn condition(&mut self, member: &str, legacy: &str) -> Result<Option<Condition>> {
         match self.parse(member, |parser| parser.condition())? {
             None => legacy::condition(self.request, legacy),
@@ -132,7 +135,8 @@ impl<'r, 'j> Expressions<'r, 'j> {
         }
     }
 
-    /// The update; one that changes nothing if the request has none.
+    /// Parses `UpdateExpression`, or else `AttributeUpdates`. Returns an empty update if both are
+    /// absent.
     pub fn update(&mut self) -> Result<Update> {
         let update = self.parse("UpdateExpression", |parser| parser.update())?;
         update.map_or_else(|| legacy::update(self.request), Ok)
@@ -145,7 +149,7 @@ impl<'r, 'j> Expressions<'r, 'j> {
         }
     }
 
-    /// Refuses placeholders that no expression has.
+    /// Fails if the request defines a placeholder that no expression used.
     pub fn done(self) -> Result<()> {
         let Placeholders { names, values, used, .. } = self.placeholders;
         let defined: [(_, Vec<String>); 2] =

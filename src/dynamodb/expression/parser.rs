@@ -1,8 +1,9 @@
-//! What all grammars share: the tokens, paths, values, and which of several errors is told.
+//! The recursive descent parser shared by all grammars: token handling, document paths, values and
+//! error precedence.
 //!
-//! Promises: a syntax error wins over a reserved word, that over a placeholder that is not defined, and that
-//! over all others, wherever each is; no text makes the parser go deeper than [`MAX_DEPTH`], or hold more than
-//! [`MAX_SUBSTITUTED_BYTES`] of values.
+//! Guarantees: regardless of their position, errors are reported in this order: syntax error,
+//! reserved word, undefined placeholder, all others. No input makes the parser recurse deeper than
+//! [`MAX_DEPTH`] or substitute more than [`MAX_SUBSTITUTED_BYTES`].
 
 use kinfold_attributes::Value;
 use kinfold_attributes::path::{Path, Step};
@@ -12,24 +13,26 @@ use super::reserved::is_reserved;
 use super::tokens::{Class, Token, tokens};
 use crate::error::{self, Error, Result};
 
-/// How deep brackets and calls may be. Libraries bracket each of up to 300 operators.
+/// Maximum nesting depth of parentheses and function calls. Client libraries parenthesize each of
+/// up to 300 operators.
 const MAX_DEPTH: usize = 300;
-/// How many bytes may be put in the places of a request's placeholders, as at Amazon.
+/// Maximum total size of the placeholder substitutions in a request, in bytes. Matches the AWS
+/// limit.
 const MAX_SUBSTITUTED_BYTES: usize = 2 << 20;
-/// The most steps of a path.
+/// Maximum nesting depth of a document path.
 const MAX_LEVELS: usize = 32;
-/// Words of the grammar, which are no names at all.
+/// Grammar keywords. Using one as an attribute name is a syntax error.
 const KEYWORDS: [&str; 8] = ["AND", "OR", "NOT", "BETWEEN", "IN", "SET", "ADD", "DELETE"];
 
-/// Where values come from.
+/// The source of the values that the parsed text refers to.
 pub enum Source<'s> {
-    /// In an expression.
+    /// The `#name` and `:value` placeholders of an expression.
     Placeholders(&'s mut Placeholders),
-    /// In a statement: one for each `?`.
+    /// The positional parameters of a PartiQL statement, one for each `?`.
     Parameters(std::vec::IntoIter<Value>),
 }
 
-/// How soon an error is told that is not one of syntax.
+/// The precedence of semantic errors. The parser reports the earliest variant that occurred.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
     Reserved,
@@ -40,16 +43,17 @@ enum Rank {
 pub struct Parser<'t> {
     text: &'t str,
     tokens: Vec<Token<'t>>,
-    /// The place of the next token.
+    /// Index of the next token.
     pub(super) next: usize,
     pub source: Source<'t>,
     depth: usize,
-    /// The places of the brackets that were closed last.
+    /// Token indexes of the most recently closed pair of parentheses. Used to detect redundant
+    /// parentheses.
     pub(super) group: Option<(usize, usize)>,
     flaw: Option<(Rank, Error)>,
 }
 
-/// A path as errors show it.
+/// Formats a document path for an error message, for example `[a, b, [0]]`.
 pub fn shown(path: &Path) -> String {
     let steps = path.steps.iter().map(|step| match step {
         Step::Member(name) => format!(", {name}"),
@@ -71,7 +75,8 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// Parses the whole text.
+    /// Parses the whole input with `grammar`. Fails on trailing tokens or if a semantic error was
+    /// deferred.
     pub fn all<T>(mut self, grammar: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let parsed = grammar(&mut self)?;
         match (self.peek().class, &self.flaw) {
@@ -91,7 +96,8 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// Notes what is wrong although the syntax is right, and goes on.
+    /// Records a semantic error to report after parsing, so that a later syntax error takes
+    /// precedence.
     pub fn flaw(&mut self, error: Error) {
         self.note(Rank::Other, error);
     }
@@ -109,7 +115,7 @@ impl<'t> Parser<'t> {
         self.token(self.next - 1)
     }
 
-    /// The error for the next token, with those beside it.
+    /// Returns a syntax error for the next token, quoting the adjacent tokens.
     pub fn unexpected(&self) -> Error {
         let [before, token, after] =
             [self.next.saturating_sub(1), self.next, self.next + 1].map(|it| self.token(it));
@@ -117,7 +123,7 @@ impl<'t> Parser<'t> {
         error::syntax(if token.class == Class::End { "<EOF>" } else { token.text }, near)
     }
 
-    /// Takes the next token if it is this sign, or this word in whichever case.
+    /// Consumes the next token if it equals `expected`, ignoring case. Returns false otherwise.
     pub fn eat(&mut self, wanted: &str) -> bool {
         let is_next = self.peek().text.eq_ignore_ascii_case(wanted);
         self.next += usize::from(is_next);
@@ -131,7 +137,8 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// The name of the function whose call comes next, if one does. Statements may write it in any case.
+    /// Returns the function name if the next tokens start a call, otherwise `None`. PartiQL
+    /// function names are case-insensitive.
     pub(super) fn function(&self) -> Option<String> {
         let (name, bracket) = (self.peek(), self.token(self.next + 1));
         let is_call = name.class == Class::Word && bracket.text == "(";
@@ -141,7 +148,7 @@ impl<'t> Parser<'t> {
         })
     }
 
-    /// Parses the call that comes next, and returns its arguments.
+    /// Consumes a function call and returns its parsed arguments.
     pub(super) fn arguments<T>(
         &mut self,
         argument: impl Fn(&mut Self) -> Result<T>,
@@ -151,7 +158,7 @@ impl<'t> Parser<'t> {
         self.expect(")").map(|()| arguments)
     }
 
-    /// Parses one or more of something, with this between them.
+    /// Parses one or more elements separated by `separator`.
     pub fn several<T>(
         &mut self,
         between: &str,
@@ -164,7 +171,7 @@ impl<'t> Parser<'t> {
         Ok(all)
     }
 
-    /// Parses something that lies within something else.
+    /// Runs `inner` one nesting level deeper. Fails at [`MAX_DEPTH`].
     pub fn deeper<T>(&mut self, inner: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         if self.depth >= MAX_DEPTH {
             return Err(error::too_many_operators());
@@ -175,7 +182,8 @@ impl<'t> Parser<'t> {
         parsed
     }
 
-    /// Counts a placeholder as used. Returns whether there is room for what it stands for.
+    /// Marks a placeholder as used and counts its size. Returns false if the total exceeds
+    /// [`MAX_SUBSTITUTED_BYTES`].
     fn substitute(&mut self, placeholder: &str, bytes: usize) -> bool {
         let Source::Placeholders(all) = &mut self.source else {
             return false;
@@ -189,7 +197,7 @@ impl<'t> Parser<'t> {
         fits
     }
 
-    /// The name of an attribute, a member, or a table.
+    /// Parses an attribute name, map key or table name, resolving `#name` placeholders.
     pub fn name(&mut self) -> Result<String> {
         let token = self.peek();
         let is_keyword = KEYWORDS.iter().any(|word| word.eq_ignore_ascii_case(token.text));
@@ -240,14 +248,15 @@ impl<'t> Parser<'t> {
         Ok(path)
     }
 
-    /// The paths of a projection.
+    /// Parses the comma-separated document paths of a projection.
     pub fn paths(&mut self) -> Result<Vec<Path>> {
         let paths = self.several(",", Self::path)?;
         self.keep_apart(paths.iter());
         Ok(paths)
     }
 
-    /// Notes two paths of which one lies within the other, or which take one value for a map and for a list.
+    /// Defers an error if one path is a prefix of another, or if two paths treat the same value as
+    /// both a map and a list.
     pub fn keep_apart<'p>(&mut self, paths: impl Iterator<Item = &'p Path>) {
         let mut paths: Vec<(&Path, usize)> = paths.zip(0..).collect();
         paths.sort_unstable();
@@ -267,7 +276,8 @@ impl<'t> Parser<'t> {
         }
     }
 
-    /// The value that comes next, if one does.
+    /// Parses a `:value` placeholder or a PartiQL literal. Returns `None` if the next token is
+    /// neither.
     pub fn value(&mut self) -> Result<Option<Value>> {
         let token = self.peek();
         let all = match &self.source {
@@ -284,7 +294,7 @@ impl<'t> Parser<'t> {
         Ok(Some(value.unwrap_or(Value::Null)))
     }
 
-    /// Notes a value whose type an operator or a function does not take.
+    /// Defers an error if the operator or function `name` does not accept the type of `value`.
     pub(super) fn require_type(&mut self, name: &str, value: &Value, types: &[&str]) {
         if !types.contains(&value.type_name()) {
             self.flaw(error::operand_type(name, value.type_name()));

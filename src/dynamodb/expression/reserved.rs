@@ -1,5 +1,5 @@
-//! The words that an expression cannot use as names, as the DynamoDB developer guide lists them ("Reserved words
-//! in DynamoDB"), its misspellings included.
+//! The reserved words that expressions cannot use as attribute names. The list follows the DynamoDB
+//! developer guide ("Reserved words in DynamoDB"), including its misspellings.
 
 use std::collections::BTreeSet;
 use std::sync::LazyLock;
@@ -52,7 +52,7 @@ VIRTUAL VOID WAIT WHEN WHENEVER WHERE WHILE WINDOW WITH WITHIN WITHOUT WORK WRAP
 ZONE
 ";
 
-/// Whether a name is one of them, in whichever case.
+/// Returns whether `name` is a DynamoDB reserved word, ignoring case.
 pub fn is_reserved(name: &str) -> bool {
     static ALL: LazyLock<BTreeSet<&str>> = LazyLock::new(|| WORDS.split_whitespace().collect());
     ALL.contains(&*name.to_ascii_uppercase())

@@ -1,18 +1,18 @@
-//! Cuts expressions and statements into tokens. That never fails: what is nothing else is a sign, which the
-//! grammar refuses.
+//! The lexer for expressions and PartiQL statements. Lexing never fails: an unrecognized character
+//! becomes a symbol token, which the parser rejects.
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Class {
-    /// Letters, digits and underscores, beginning with a letter.
+    /// An identifier or keyword: a letter followed by letters, digits and underscores.
     Word,
-    /// `#name`.
+    /// An expression attribute name, such as `#name`.
     Name,
-    /// `:value`.
+    /// An expression attribute value, such as `:value`.
     Placeholder,
     Number,
-    /// `'text'`, with its quotes.
+    /// A PartiQL string literal such as `'text'`, including the quotes.
     Text,
-    /// `"name"`, with its quotes.
+    /// A PartiQL quoted identifier such as `"name"`, including the quotes.
     Quoted,
     Sign,
     End,
@@ -22,7 +22,7 @@ pub enum Class {
 pub struct Token<'t> {
     pub class: Class,
     pub text: &'t str,
-    /// Where it begins.
+    /// Byte offset of the token in the input.
     pub at: usize,
 }
 
@@ -31,14 +31,15 @@ pub fn is_of_word(letter: char) -> bool {
 }
 
 impl Token<'_> {
-    /// What is between its quotes, where a quote is written twice.
+    /// Returns the token's text without its enclosing quotes, and with doubled quotes unescaped.
     pub fn unquoted(&self) -> String {
         let quote = &self.text[..1];
         self.text[1..self.text.len() - 1].replace(&quote.repeat(2), quote)
     }
 }
 
-/// All tokens of a text, and one for its end. Statements have literals, and expressions have placeholders.
+/// Splits `text` into tokens, followed by an end-of-input token. Literals are only recognized in
+/// PartiQL, and placeholders only in expressions.
 pub fn tokens(text: &str, is_statement: bool) -> Vec<Token<'_>> {
     let (mut all, mut rest) = (Vec::new(), text.trim_start());
     loop {
@@ -51,7 +52,7 @@ pub fn tokens(text: &str, is_statement: bool) -> Vec<Token<'_>> {
     }
 }
 
-/// The class and the length of the first token.
+/// Returns the kind and byte length of the first token in `text`.
 fn first(text: &str, is_statement: bool) -> (Class, usize) {
     let run = |from: usize, fits: fn(char) -> bool| {
         text[from..].find(|it| !fits(it)).map_or(text.len(), |length| from + length)
@@ -83,7 +84,8 @@ fn first(text: &str, is_statement: bool) -> (Class, usize) {
     }
 }
 
-/// Where what begins with this quote ends; none if it does not.
+/// Returns the byte length of the quoted token at the start of `text`, or `None` if it is
+/// unterminated.
 fn quoted(text: &str, quote: char) -> Option<usize> {
     let mut end = 0;
     while text[end..].starts_with(quote) {

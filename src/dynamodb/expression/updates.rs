@@ -1,4 +1,5 @@
-//! The grammar of updates: `SET`, `REMOVE`, `ADD` and `DELETE`, each once at most, in any order.
+//! The grammar of update expressions: `SET`, `REMOVE`, `ADD` and `DELETE` clauses in any order,
+//! each at most once.
 
 use kinfold_attributes::Value;
 use kinfold_attributes::path::Path;
@@ -9,11 +10,11 @@ use super::parser::Parser;
 use super::tokens::Class;
 use crate::error::{self, Result};
 
-/// The types of sets.
+/// The string, number and binary set types.
 pub const SETS: [&str; 3] = ["SS", "NS", "BS"];
-/// The types that `ADD` takes.
+/// The attribute types that the `ADD` clause accepts.
 pub const ADDED: [&str; 4] = ["N", "SS", "NS", "BS"];
-/// The most operators and functions of an update.
+/// Maximum number of operators and function calls in an update expression.
 const MAX_OPERATORS: usize = 300;
 
 fn operators(term: &Term) -> usize {
@@ -27,7 +28,8 @@ fn operators(term: &Term) -> usize {
 }
 
 impl Parser<'_> {
-    /// An update. A statement has `SET` and `REMOVE` alone, but any number of them.
+    /// Parses an update expression. PartiQL only allows `SET` and `REMOVE` clauses, but they may
+    /// repeat.
     pub fn update(&mut self) -> Result<Update> {
         let sections =
             &["SET", "REMOVE", "ADD", "DELETE"][..if self.is_statement() { 2 } else { 4 }];
@@ -71,14 +73,14 @@ impl Parser<'_> {
         Ok((path, change))
     }
 
-    /// A value of one of these types.
+    /// Parses a value and checks that it has one of `types`.
     fn typed(&mut self, name: &str, types: &[&str]) -> Result<Value> {
         let value = self.value()?.ok_or_else(|| self.unexpected())?;
         self.require_type(name, &value, types);
         Ok(value)
     }
 
-    /// The set in a statement's `set_add(path, set)` or `set_delete(path, set)`.
+    /// Parses PartiQL's `set_add(path, set)` or `set_delete(path, set)` and returns the set.
     fn members(&mut self, name: &str, path: &Path) -> Result<Value> {
         match &self.arguments(Self::term)?[..] {
             [Term::Path(same), Term::Value(set)] if same == path => {

@@ -1,7 +1,9 @@
 //! PartiQL: `ExecuteStatement`, `BatchExecuteStatement` and `ExecuteTransaction`.
 //!
-//! A statement becomes the read or write that the other operations have. `statements.rs` parses it, and
-//! `select.rs` reads pages. Promises: `INSERT` never replaces an item, and `UPDATE` never makes one.
+//! Statements are translated into the same reads and writes that the other operations use.
+//! `statements` is the parser, and `select` executes paginated reads.
+//!
+//! Guarantees: `INSERT` never overwrites an item, and `UPDATE` never creates one.
 
 mod select;
 pub mod statements;
@@ -24,11 +26,11 @@ use crate::reply::Reply;
 use crate::transactions::{Token, actions, read_all, responses, write_all};
 use crate::writes::{Verb, Wish, wants_obstacle};
 
-/// The longest statement, in characters, and the most statements of a batch.
+/// Maximum length of a PartiQL statement, in characters.
 const MAX_LENGTH: i64 = 8_192;
 const MAX_BATCH: i64 = 25;
 
-/// A statement with the members beside it.
+/// A parsed PartiQL statement and its per-statement options.
 struct Asked {
     statement: Statement,
     is_strong: bool,
@@ -57,7 +59,8 @@ impl Asked {
         matches!(self.statement.act, Act::Insert(_))
     }
 
-    /// The key of the one item that its `WHERE` names.
+    /// Extracts the primary key from the `WHERE` clause. Fails unless the clause identifies exactly
+    /// one item.
     fn key(&self, context: &Context<'_>, action: Action) -> Result<Attributes> {
         let table = context.table(&self.statement.table, action)?;
         let condition =
@@ -71,13 +74,14 @@ impl Asked {
         key.ok_or_else(error::where_lacks_key)
     }
 
-    /// The read of one item that a `SELECT` is.
+    /// Converts a single-item `SELECT` into the table name, key and options of a point read.
     fn get(&self, context: &Context<'_>, is_strong: bool) -> Result<(String, Attributes, Showing)> {
         let showing = Showing { projection: None, is_strong };
         Ok((self.statement.table.clone(), self.key(context, Action::Read)?, showing))
     }
 
-    /// What a `SELECT` shows of the item that was read for it.
+    /// Applies a `SELECT`'s filter and projection to the item that was read. Returns `None` if the
+    /// item is absent or does not match.
     fn shown(&self, found: Option<String>) -> Result<Option<String>> {
         let (Some(found), Act::Select { paths, .. }) = (found, &self.statement.act) else {
             return Ok(None);
@@ -87,13 +91,14 @@ impl Asked {
         Ok(holds.then(|| selected(paths.as_deref(), &item)))
     }
 
-    /// The write that any other statement is.
+    /// Converts an `INSERT`, `UPDATE`, `DELETE` or `EXISTS` statement into a write request.
     fn wish(self, context: &Context<'_>) -> Result<Wish> {
         let table = context.table(&self.statement.table, Action::Write)?;
         let is_absent = Condition::Exists(Path::of(&table.shape().keys.partition.name)).negated();
         let key = self.key(context, Action::Write);
         let plain = |verb, attributes| Wish::plain(&table.name, verb, attributes);
-        // The key is a part of the condition, so that fails where there is no item.
+        // The `WHERE` clause includes the key attributes, so the condition fails if the item does
+        // not exist.
         let condition = self.statement.condition;
         let (wish, condition) = match self.statement.act {
             Act::Insert(item) => (plain(Verb::Put, item)?, Some(is_absent)),
@@ -110,7 +115,8 @@ impl Asked {
         Ok(Wish { condition, shows_obstacle: self.shows_obstacle, ..wish })
     }
 
-    /// Carries out a statement about one item, outside of a transaction. Returns what it shows.
+    /// Executes a single-item statement outside a transaction. Returns the JSON of the item to
+    /// return, if any.
     async fn run(self, context: &Context<'_>, bill: &mut Bill) -> Result<Option<String>> {
         if self.reads() {
             let (table, key, showing) = self.get(context, self.is_strong)?;
@@ -127,7 +133,7 @@ impl Asked {
     }
 }
 
-/// An `INSERT` has another error than a condition for an item that is there.
+/// Maps the failed condition of an `INSERT` to `DuplicateItemException`.
 fn of_insert(inserts: bool, error: Error) -> Error {
     match error.kind {
         Kind::ConditionFailed if inserts => error::duplicate_item(),
@@ -135,7 +141,7 @@ fn of_insert(inserts: bool, error: Error) -> Error {
     }
 }
 
-/// Whether all of these statements read. They all do, or none does.
+/// Returns true if all statements are reads and false if all are writes. Fails on a mix of both.
 fn all_read<'a>(all: impl Iterator<Item = &'a Asked>) -> Result<bool> {
     let reads: Vec<bool> = all.map(Asked::reads).collect();
     match (reads.contains(&true), reads.contains(&false)) {

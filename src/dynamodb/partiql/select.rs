@@ -1,4 +1,5 @@
-//! `SELECT`: a query for each partition key that its `WHERE` names, or a scan if that names none.
+//! PartiQL `SELECT`. Runs one query per partition key in the `WHERE` clause, or a scan if the
+//! clause does not restrict the partition key.
 
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
@@ -13,7 +14,8 @@ use crate::pages::{MAX_BYTES, Page, Wanted};
 use crate::query::{Listing, is_equality, key_part, wanted};
 use crate::reply::Reply;
 
-/// The JSON of what a statement selects of an item. A path gives one attribute, named by its last steps.
+/// Applies a `SELECT` list to an item and returns its JSON. Each path becomes a top-level
+/// attribute, named after the path's last map key and any list indexes that follow it.
 pub fn selected(paths: Option<&[Path]>, item: &Attributes) -> String {
     let Some(paths) = paths else {
         return json::write_item(item);
@@ -28,7 +30,8 @@ pub fn selected(paths: Option<&[Path]>, item: &Attributes) -> String {
     json::write_item(&found.collect())
 }
 
-/// The values of which an attribute has one wherever the condition holds; none if it does not say so.
+/// Returns the values that `condition` restricts `attribute` to, or `None` if it does not restrict
+/// it to a finite set.
 pub fn choices(condition: &Condition, attribute: &str) -> Option<Vec<Value>> {
     let value = |operand: &Operand| match operand {
         Operand::Value(value) => Some(value.clone()),
@@ -50,8 +53,8 @@ pub fn choices(condition: &Condition, attribute: &str) -> Option<Vec<Value>> {
     }
 }
 
-/// The queries that find all items of which the condition holds, in the order of their partition keys; none if
-/// that takes a scan.
+/// Returns key conditions that cover all items matching `condition`, sorted by partition key.
+/// Returns `None` if a scan is needed.
 fn queries(condition: &Condition, keys: &Keys) -> Result<Option<Vec<Wanted>>> {
     let Some(values) = choices(condition, &keys.partition.name) else {
         return Ok(None);
@@ -74,13 +77,13 @@ fn queries(condition: &Condition, keys: &Keys) -> Result<Option<Vec<Wanted>>> {
     Ok(Some(all))
 }
 
-/// Reads what a `NextToken` says: the key after which the page begins.
+/// Decodes a `NextToken` into the exclusive start key of the next page.
 pub fn start(token: &str) -> Result<Attributes> {
     let key = STANDARD.decode(token).ok().and_then(|it| json::read_item(&it).ok());
     key.ok_or_else(error::bad_next_token)
 }
 
-/// Reads one page. The listing's filter is the statement's `WHERE`.
+/// Reads one page of a `SELECT`. `scan_params.filter` holds the statement's `WHERE` clause.
 pub async fn select(
     context: &Context<'_>,
     mut listing: Listing,

@@ -1,4 +1,5 @@
-//! The grammar of statements and their literals. Conditions and updates are those of `expression/`.
+//! The grammar of PartiQL statements and literals. Conditions and updates reuse the expression
+//! parser.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +17,7 @@ use crate::expression::tokens::Class;
 pub struct Statement {
     pub table: String,
     pub index: Option<String>,
-    /// Its `WHERE`.
+    /// The `WHERE` clause, if any.
     pub condition: Option<Condition>,
     pub act: Act,
 }
@@ -24,20 +25,20 @@ pub struct Statement {
 #[derive(Debug)]
 pub enum Act {
     Select {
-        /// None for `*`.
+        /// The selected paths, or `None` for `SELECT *`.
         paths: Option<Vec<Path>>,
-        /// The attributes to order by, each with whether that is downwards.
+        /// The `ORDER BY` attributes, each paired with true if it is descending.
         order: Vec<(String, bool)>,
     },
     Insert(Attributes),
     Update(Update, Returns),
     Delete(Returns),
-    /// `EXISTS(SELECT …)`: a check in a transaction.
+    /// `EXISTS(SELECT …)`, a condition check within a transaction.
     Exists,
 }
 
 impl Statement {
-    /// Parses a statement, with one parameter for each `?`.
+    /// Parses a PartiQL statement, binding one of `parameters` to each `?`.
     pub fn parse(text: &str, parameters: Vec<Value>) -> Result<Self> {
         let parser = Parser::new(text, Source::Parameters(parameters.into_iter()));
         let statement = parser.all(|parser| {
@@ -69,7 +70,7 @@ impl Parser<'_> {
                 let Some(Value::Map(item)) = self.literal()? else {
                     return Err(self.unexpected());
                 };
-                // It has to be what every other item has to be.
+                // Round-trip through JSON to apply the same validation as for `PutItem`.
                 let item = json::read_item(json::write_item(&item).as_bytes())?;
                 (table, None, Act::Insert(item))
             }
@@ -116,7 +117,7 @@ impl Parser<'_> {
         })
     }
 
-    /// The literal or parameter that comes next, if one does.
+    /// Parses a literal or a `?` parameter. Returns `None` if the next token starts neither.
     pub fn literal(&mut self) -> Result<Option<Value>> {
         let is_negative = self.eat("-");
         let value = match self.peek().class {
@@ -155,7 +156,7 @@ impl Parser<'_> {
         Ok((name, self.element()?))
     }
 
-    /// Any number of something, up to a closing bracket.
+    /// Parses zero or more comma-separated elements, followed by the token `close`.
     fn until<T>(&mut self, close: &str, one: impl Fn(&mut Self) -> Result<T>) -> Result<Vec<T>> {
         if self.eat(close) {
             return Ok(Vec::new());
@@ -165,7 +166,8 @@ impl Parser<'_> {
     }
 }
 
-/// The set of these members; none if they make none.
+/// Builds a set value. Returns `None` unless `members` is non-empty, free of duplicates, and all
+/// strings, all numbers or all binaries.
 fn set(members: Vec<Value>) -> Option<Value> {
     let (mut strings, mut numbers, mut binaries) =
         (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());

@@ -1,7 +1,8 @@
-//! How many items and bytes a table and its indexes have, for its description.
+//! Item counts and sizes of tables and indexes, for `DescribeTable`.
 //!
-//! Nothing keeps count of writes. A node that is asked reads the table, and remembers what it found. So a small
-//! table is counted anew almost every time, and a large one every six hours, as at Amazon.
+//! Writes do not maintain counters. Instead, a node scans the table on demand and caches the
+//! result. Small tables are recounted on almost every request, and large ones every six hours, as
+//! on AWS.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -15,21 +16,23 @@ use tokio::time::Instant;
 use crate::context::Known;
 use crate::pages::Source;
 
-/// How long a description waits for a count.
+/// How long `DescribeTable` waits for a recount before it uses the cached counts.
 const PATIENCE: Duration = Duration::from_millis(250);
-/// For how many times as long as it took a count is good, and for how long if it took more than `QUICK`.
+/// A count is cached for this multiple of the time it took, or for `SLOW_COUNT_CACHE_TTL` if it
+/// took longer than `SLOW_COUNT_THRESHOLD`.
 const GOOD_FOR: u32 = 10;
 const QUICK: Duration = Duration::from_secs(5);
 const LONG: Duration = Duration::from_secs(6 * 3_600);
 
-/// Items and bytes.
+/// The item count and size in bytes of a table and of each of its indexes.
 #[derive(Clone, Debug, Default)]
 pub struct Counted {
     pub table: (u64, u64),
     pub indexes: BTreeMap<String, (u64, u64)>,
 }
 
-/// The last count of each table that exists, and until when it is good; none while the next is under way.
+/// Each table's cached stats and their expiry time. The expiry time is `None` while a recount is in
+/// progress.
 type ByTable = BTreeMap<TableId, (Counted, Option<Instant>)>;
 
 #[derive(Clone, Default)]
@@ -40,12 +43,13 @@ impl Counts {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The last count; zeros if there was none.
+    /// Returns the table's cached stats, or zeros if it has not been counted yet.
     pub fn known(&self, table: &Known) -> Counted {
         self.lock().get(&table.id).map(|(counted, _)| counted.clone()).unwrap_or_default()
     }
 
-    /// Counts a table anew if it is time, and waits a moment for that.
+    /// Starts a recount if the cached stats have expired, and waits up to `COUNT_WAIT_TIMEOUT` for
+    /// it.
     pub async fn renew(&self, node: &Arc<Node>, table: &Known) {
         let begun = Instant::now();
         {
@@ -72,7 +76,8 @@ impl Counts {
     }
 }
 
-/// None if the table cannot be read now.
+/// Scans a table to count its items and bytes. Returns `None` if the scan fails or the node has
+/// shut down.
 async fn count(node: &Weak<Node>, table: &Known) -> Option<Counted> {
     let (source, mut counted) = (Source::of(table.clone()), Counted::default());
     let mut reading = source.scan(&*node.upgrade()?, None);
@@ -93,7 +98,7 @@ async fn count(node: &Weak<Node>, table: &Known) -> Option<Counted> {
         if !page.is_cut {
             return Some(counted);
         }
-        // Clients go first in all but a small table.
+        // After the first page, throttle the scan so that client requests take priority.
         reading.background = true;
         tokio::time::sleep(begun.elapsed()).await;
     }

@@ -1,6 +1,7 @@
 //! `CreateTable`.
 //!
-//! Promises: of several clients that make a table of one name, at whichever nodes, one succeeds.
+//! Guarantees: if several clients create the same table concurrently, even through different nodes,
+//! only one succeeds.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,7 +18,8 @@ use crate::error::{self, Result};
 use crate::members::{Bounds, Members, table_of_arn};
 use crate::reply::Reply;
 
-/// The members with indexes, and whether those are local.
+/// The request parameters that define secondary indexes, each paired with whether its indexes are
+/// local.
 const INDEXES: [(&str, bool); 2] =
     [("LocalSecondaryIndexes", true), ("GlobalSecondaryIndexes", false)];
 
@@ -79,7 +81,7 @@ pub async fn table(context: &Context<'_>, request: &Members<'_>) -> Result<Reply
     bounds.done()?;
     let schema = Arc::new(schema(request, context.node.shared_us())?);
     context.may(Action::Define, name)?;
-    // Whether the name is free, or has the table that this request makes.
+    // Succeeds if the name is unused, or belongs to the table that this request created.
     let is_free = || match context.node.tables().get(name).map(|it| it.definition.schema.as_ref()) {
         Some(None) => Err(error::name_taken(name)),
         Some(Some(other)) if other.created_us != schema.created_us => {

@@ -1,4 +1,4 @@
-//! `DescribeTable`, `ListTables`, and the descriptions that are the same everywhere.
+//! `DescribeTable`, `ListTables`, and the describe operations that return fixed values.
 
 use std::collections::BTreeSet;
 
@@ -14,12 +14,13 @@ use crate::reply::{Reply, seconds};
 use crate::streams;
 use crate::wire::header;
 
-/// The most names of a page.
+/// Maximum number of table names in a `ListTables` page.
 const MAX_NAMES: i64 = 100;
-/// What Amazon says of a new table. Terraform waits for ever without it.
+/// The `WarmThroughput` that AWS reports for a new table. Terraform waits indefinitely if the field
+/// is missing.
 const WARM: &str = r#"{"Status":"ACTIVE","ReadUnitsPerSecond":12000,"WriteUnitsPerSecond":4000}"#;
 
-/// The attributes that are keys of the table or of an index, each once.
+/// Returns the key attributes of a table and its indexes, without duplicates.
 pub(super) fn key_attributes(shape: &Shape) -> Vec<&Key> {
     let of_indexes = shape.indexes.iter().flat_map(|index| index.keys.iter());
     let mut seen = BTreeSet::new();
@@ -58,7 +59,7 @@ fn of_index(index: &Index, arn: &str, status: &str, (items, bytes): (u64, u64)) 
         .json()
 }
 
-/// The `TableId`, which looks like a UUID.
+/// Derives a UUID-formatted `TableId` from the table's name and creation time.
 fn id(table: &Known) -> String {
     let id = hash(&[table.name.as_bytes(), &table.schema.created_us.to_be_bytes()]);
     let id =
@@ -66,7 +67,7 @@ fn id(table: &Known) -> String {
     id.join("-")
 }
 
-/// A `TableDescription`. `index_status` gives that of a global index by its name.
+/// Builds a `TableDescription`. `index_status` maps the name of a global index to its status.
 pub(super) fn description(
     context: &Context<'_>,
     table: &Known,
@@ -108,7 +109,7 @@ pub(super) fn description(
     with_options(context, table, reply)
 }
 
-/// Adds what not every table has.
+/// Adds the stream fields and the informational settings to a table description.
 fn with_options(context: &Context<'_>, table: &Known, mut reply: Reply) -> Reply {
     let schema = &table.schema;
     if let Some(stream) = &schema.stream {
@@ -158,7 +159,8 @@ pub async fn list(context: &Context<'_>, request: &Members<'_>) -> Result<Reply>
     Ok(Reply::of("TableNames", names).with("LastEvaluatedTableName", last))
 }
 
-/// Backups are made by `kinfold backup`, and not through this API.
+/// Handles `DescribeContinuousBackups` with a fixed response. Backups are taken with `kinfold
+/// backup`, not through this API.
 pub async fn backups(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
     context.defined(&request.table()?, Action::Observe)?;
     let description = json!({
@@ -168,7 +170,7 @@ pub async fn backups(context: &Context<'_>, request: &Members<'_>) -> Result<Rep
     Ok(Reply::of("ContinuousBackupsDescription", description))
 }
 
-/// The quotas of a new account at Amazon. Nothing is held to them.
+/// Handles `DescribeLimits` by returning the quotas of a new AWS account. They are not enforced.
 pub async fn limits(_: &Context<'_>, _: &Members<'_>) -> Result<Reply> {
     Ok(Reply::of("AccountMaxReadCapacityUnits", 80_000)
         .with("AccountMaxWriteCapacityUnits", 80_000)
@@ -176,7 +178,7 @@ pub async fn limits(_: &Context<'_>, _: &Members<'_>) -> Result<Reply> {
         .with("TableMaxWriteCapacityUnits", 40_000))
 }
 
-/// The address at which the client has reached this node.
+/// Handles `DescribeEndpoints` by returning the request's `Host` header.
 pub async fn endpoints(context: &Context<'_>, _: &Members<'_>) -> Result<Reply> {
     let address = header(context.call, "host").unwrap_or_default();
     Ok(Reply::of("Endpoints", [json!({"Address": address, "CachePeriodInMinutes": 1_440})]))

@@ -1,8 +1,9 @@
-//! Time to live: `UpdateTimeToLive`, `DescribeTimeToLive`, and what follows for the items that are there.
+//! TTL: `UpdateTimeToLive`, `DescribeTimeToLive`, and the backfill of existing items.
 //!
-//! A write gives its item an end, by the attribute that the table names, and the item's group removes it then.
-//! When that setting changes, the first node that is up goes through the table and gives each item its new end.
-//! It notes in an item that nobody sees that it is done, so another node goes on if it dies.
+//! Each write derives the item's expiry time from the table's TTL attribute, and the item's Raft
+//! group deletes the item when it expires. When the TTL setting changes, the first live node scans
+//! the table and updates the expiry times. It records completion in a hidden marker item, so that
+//! another node takes over if it fails.
 
 use std::collections::BTreeMap;
 use std::sync::Weak;
@@ -24,12 +25,12 @@ use crate::pages::Source;
 use crate::reads::found;
 use crate::reply::Reply;
 
-/// How often a node looks for changed settings.
+/// Interval at which a node checks for changed TTL settings.
 const LOOK: Duration = Duration::from_secs(1);
-/// How long after a change writes may still come that do not know of it, in microseconds. The table is gone
-/// through at once, and again after that time.
+/// How long after a TTL change writes may still use the old setting, in microseconds. The table is
+/// backfilled immediately, and again after this delay.
 const SETTLED_US: u64 = 15_000_000;
-/// How many items get their ends at a time.
+/// Number of items whose expiry times are updated per batch.
 const AT_ONCE: usize = 256;
 
 pub async fn update(context: &Context<'_>, request: &Members<'_>) -> Result<Reply> {
@@ -65,9 +66,10 @@ pub async fn describe(context: &Context<'_>, request: &Members<'_>) -> Result<Re
     Ok(Reply::default().with_object("TimeToLiveDescription", description))
 }
 
-/// Has the ends of items follow the settings of their tables, until the node is dropped.
+/// Backfills expiry times whenever a table's TTL setting changes. Runs until the node is dropped.
 pub async fn follow(node: Weak<Node>) {
-    // The change that the items of each table follow, and whether it had settled when they were gone through.
+    // Per table: the timestamp of the TTL change that was last backfilled, and whether that pass
+    // ran after the propagation delay.
     let mut done: BTreeMap<TableId, (u64, bool)> = BTreeMap::new();
     loop {
         tokio::time::sleep(LOOK).await;
@@ -95,9 +97,10 @@ pub async fn follow(node: Weak<Node>) {
     }
 }
 
-/// Gives each item the end that the table says, unless that was done for the last time.
+/// Recomputes every item's expiry time from the table's TTL attribute, unless the final pass has
+/// already completed.
 async fn retime(node: &Node, table: &Known, is_last: bool) -> Result<()> {
-    // One note for each name, since a note outlives its table.
+    // Markers outlive their tables, so they are keyed by table name to keep them from accumulating.
     let note = ItemKey::new(TableId::of("", 3), table.name.as_bytes(), None);
     let about_note = |ask| question(node.partition("", table.name.as_bytes()), note.clone(), ask);
     let change = [table.id.0, table.schema.expiry_changed_us].map(u64::to_be_bytes).concat();

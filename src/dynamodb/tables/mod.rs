@@ -1,8 +1,8 @@
-//! Operations on tables.
+//! DynamoDB table operations.
 //!
-//! All that is said of a table is its [`Schema`], one setting of a strict table, which spreads as every
-//! definition does. A table can be used as soon as its `CreateTable` is answered, and is gone as soon as its
-//! `DeleteTable` is.
+//! All DynamoDB metadata of a table is stored in its [`Schema`], a setting of the strict table that
+//! is replicated through the catalog. `CreateTable` and `DeleteTable` take effect before they
+//! return.
 
 pub mod counts;
 pub mod create;
@@ -22,12 +22,12 @@ use kinfold_protocol::catalog::{CatalogChange, STREAM_MS};
 use crate::context::{Context, Known};
 use crate::error::{self, Result};
 
-/// How long a change of a table may take, in milliseconds: a deletion is logged in every group, some of which
-/// may have to elect a leader first.
+/// Timeout for a table change, in milliseconds. Dropping a table writes to every Raft group, and
+/// some may need a leader election first.
 const CHANGE_MS: u64 = 20_000;
 
 impl Context<'_> {
-    /// The table that the client wants to look at, or to change.
+    /// Looks up a table after checking that the caller has permission for `action` on it.
     fn defined(&self, name: &str, action: Action) -> Result<Known> {
         self.may(action, name)?;
         self.find(name).ok_or_else(|| error::no_table_called(name))
@@ -38,7 +38,8 @@ impl Context<'_> {
         Ok(())
     }
 
-    /// Changes the schema of a table. Returns the table as it was, and as it is.
+    /// Applies `change` to a table's schema and publishes the result. Returns the table before and
+    /// after the change.
     async fn change(
         &self,
         name: &str,
@@ -52,7 +53,8 @@ impl Context<'_> {
         let mut definition = before.definition.clone();
         let streams = |schema: &Schema| schema.stream.as_ref().is_some_and(|it| it.is_on);
         if streams(&before.schema) && !streams(&schema) {
-            // A longer history is one that an operator has asked for.
+            // Disable the change history along with the stream, unless an operator configured a
+            // longer retention.
             definition.history.take_if(|history| *history == STREAM_MS);
         }
         let change = CatalogChange::SetTable {

@@ -1,6 +1,8 @@
-//! The parts of a table as `CreateTable` and `UpdateTable` both take them: keys, indexes, throughput, streams.
+//! Parses the parameters shared by `CreateTable` and `UpdateTable`: keys, indexes, throughput and
+//! streams.
 //!
-//! Each is read in two steps, as at Amazon: first the bounds of all members, then how they fit together.
+//! As on AWS, validation has two phases: first the constraints of each parameter, then consistency
+//! between parameters.
 
 use kinfold_attributes::schema::{Index, Key, Keys, Schema, Shape, Stream, Throughput};
 use serde_json::{Value, json};
@@ -8,17 +10,17 @@ use serde_json::{Value, json};
 use crate::error::{self, Result};
 use crate::members::{Bounds, Members};
 
-/// The most indexes of a table that are global, and that are local.
+/// Maximum number of global secondary indexes per table.
 const MAX_GLOBAL: usize = 20;
 const MAX_LOCAL: usize = 5;
-/// The most attributes that an index names in its projection, and all indexes of a table together.
+/// Maximum number of `NonKeyAttributes` in one index projection.
 const MAX_SHOWN: i64 = 20;
 const MAX_ALL_SHOWN: usize = 100;
 
-/// The elements of a `KeySchema`: names, and whether each is `HASH` or `RANGE`.
+/// The elements of a `KeySchema`: attribute name and key type (`HASH` or `RANGE`).
 pub type Elements = Vec<(String, &'static str)>;
 
-/// An index as a request has it.
+/// An index definition from a request, not yet validated against the table.
 pub struct Sketch {
     pub name: String,
     elements: Elements,
@@ -27,7 +29,8 @@ pub struct Sketch {
     throughput: Option<Throughput>,
 }
 
-/// Reads each object of a list that may be missing, with its place in errors.
+/// Parses each object of an optional list parameter with `read`. Validation errors include the
+/// object's position.
 pub fn each<'j, T>(
     bounds: &mut Bounds,
     request: &Members<'j>,
@@ -41,7 +44,7 @@ pub fn each<'j, T>(
     all.iter().zip(1..).map(one).collect()
 }
 
-/// Reads a list of attributes, each with one of these words.
+/// Parses a list whose entries have an `AttributeName` and one enum field.
 fn attributes(
     bounds: &mut Bounds,
     request: &Members<'_>,
@@ -55,7 +58,7 @@ fn attributes(
     })
 }
 
-/// `AttributeDefinitions`.
+/// Parses the `AttributeDefinitions` parameter.
 pub fn definitions(bounds: &mut Bounds, request: &Members<'_>) -> Result<Vec<Key>> {
     let all =
         attributes(bounds, request, ["AttributeDefinitions", "AttributeType"], &["B", "N", "S"])?;
@@ -63,7 +66,7 @@ pub fn definitions(bounds: &mut Bounds, request: &Members<'_>) -> Result<Vec<Key
     Ok(all.into_iter().map(key).collect())
 }
 
-/// `KeySchema`.
+/// Parses the required `KeySchema` parameter, which has one or two elements.
 pub fn elements(bounds: &mut Bounds, request: &Members<'_>) -> Result<Elements> {
     bounds.require(request, "KeySchema");
     let all = attributes(bounds, request, ["KeySchema", "KeyType"], &["HASH", "RANGE"])?;
@@ -77,7 +80,8 @@ pub fn elements(bounds: &mut Bounds, request: &Members<'_>) -> Result<Elements> 
     Ok(all)
 }
 
-/// The keys that these elements name.
+/// Resolves key schema elements against the attribute definitions. Requires a `HASH` key,
+/// optionally followed by a different `RANGE` key.
 pub fn keys(elements: &Elements, defined: &[Key]) -> Result<Keys> {
     let key = |name: &String| {
         let names = || defined.iter().map(|key| &*key.name).collect::<Vec<_>>().join(", ");
@@ -94,8 +98,8 @@ pub fn keys(elements: &Elements, defined: &[Key]) -> Result<Keys> {
     Ok(Keys { partition: key(partition)?, sort: sort.map(key).transpose()? })
 }
 
-/// `ProvisionedThroughput`. Zeros, which descriptions of tables have that are paid by request, are none where
-/// `is_on_demand` says that the table is one of those.
+/// Parses `ProvisionedThroughput`. If `is_on_demand`, zeros are accepted and treated as absent,
+/// because `DescribeTable` reports zeros for such tables.
 pub fn throughput(
     bounds: &mut Bounds,
     request: &Members<'_>,
@@ -116,7 +120,8 @@ pub fn throughput(
     Ok(Some(throughput).filter(|it| *it != Throughput::default()))
 }
 
-/// `BillingMode`: whether the table is paid by request.
+/// Parses `BillingMode`. Returns true for on-demand, false for provisioned, and `None` if it is
+/// absent.
 pub fn billing(bounds: &mut Bounds, request: &Members<'_>) -> Result<Option<bool>> {
     let mode = bounds.word(request, "BillingMode", &["PROVISIONED", "PAY_PER_REQUEST"])?;
     Ok(mode.map(|mode| mode == "PAY_PER_REQUEST"))
@@ -148,7 +153,7 @@ impl Sketch {
         })
     }
 
-    /// Adds the index to a table.
+    /// Validates the index against the table's keys and limits, and adds it to `schema`.
     pub fn add(self, schema: &mut Schema, defined: &[Key], is_local: bool) -> Result<()> {
         let (Shape { keys: of_table, indexes, .. }, name) = (&mut schema.shape, self.name);
         if is_local && of_table.sort.is_none() {
@@ -192,7 +197,8 @@ impl Sketch {
     }
 }
 
-/// `StreamSpecification`: none if it is missing, else the view of a stream that is wanted.
+/// Parses `StreamSpecification`. Returns `None` if it is absent, `Some(None)` to disable the
+/// stream, or the view type to enable it.
 pub fn stream(bounds: &mut Bounds, request: &Members<'_>) -> Result<Option<Option<&'static str>>> {
     let Some(given) = request.object("StreamSpecification")? else {
         return Ok(None);
@@ -207,13 +213,14 @@ pub fn stream(bounds: &mut Bounds, request: &Members<'_>) -> Result<Option<Optio
     }
 }
 
-/// A stream that begins now, in a table that has kept a history so far or not.
+/// Creates a stream that starts at `now_us`. `has_prior_history` is true if the table already had
+/// change history enabled.
 pub fn new_stream(view: &str, now_us: u64, is_late: bool) -> Stream {
     Stream { view: view.to_owned(), begun_us: now_us, is_on: true, is_late }
 }
 
-/// Notes the settings that change nothing here, so that tools like Terraform find again what they have said.
-/// Returns whether the request has any.
+/// Stores settings that have no effect in kinfold, so that tools such as Terraform read back the
+/// values they set. Returns false if the request has none.
 pub fn note_shown(schema: &mut Schema, request: &Members<'_>) -> Result<bool> {
     let mut bounds = Bounds::default();
     let class = bounds.word(request, "TableClass", &["STANDARD", "STANDARD_INFREQUENT_ACCESS"])?;

@@ -1,4 +1,4 @@
-//! Tags of tables. They are kept and shown, and decide nothing.
+//! Table tags. They are stored and returned, but have no other effect.
 
 use kinfold_attributes::schema::Schema;
 use kinfold_protocol::access::Action;
@@ -10,10 +10,10 @@ use crate::error::{self, Result};
 use crate::members::{Bounds, Members, table_of_arn};
 use crate::reply::Reply;
 
-/// The most tags of a table.
+/// Maximum number of tags per table.
 const MAX_TAGS: usize = 50;
 
-/// `Tags`, each with its key and its value.
+/// Parses the `Tags` parameter into key-value pairs.
 pub(super) fn read(bounds: &mut Bounds, request: &Members<'_>) -> Result<Vec<(String, String)>> {
     each(bounds, request, "Tags", |bounds, tag| {
         Ok((bounds.text(tag, "Key", 1..=128)?, bounds.text(tag, "Value", 0..=256)?))
@@ -28,7 +28,7 @@ pub(super) fn put(schema: &mut Schema, tags: Vec<(String, String)>) -> Result<()
     }
 }
 
-/// The request's ARN, and the name of the table in it.
+/// Returns the request's `ResourceArn` and the table name that it contains.
 fn resource(request: &Members<'_>, mut bounds: Bounds) -> Result<(String, String)> {
     let arn = bounds.text(request, "ResourceArn", 1..=1_283)?;
     bounds.done()?;

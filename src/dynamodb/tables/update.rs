@@ -1,6 +1,6 @@
 //! `UpdateTable` and `DeleteTable`.
 //!
-//! An index that is added is filled by the nodes, while the table is used.
+//! A new index is backfilled in the background while the table stays available.
 
 use kinfold_attributes::schema::{Key, Schema, Throughput};
 use kinfold_protocol::access::Action;
@@ -61,7 +61,7 @@ impl IndexChange {
     }
 }
 
-/// Changes how a table is said to be paid for.
+/// Updates the billing mode and provisioned throughput that the table reports.
 fn bill(
     schema: &mut Schema,
     is_on_demand: Option<bool>,

@@ -1,5 +1,5 @@
-//! Expressions against a naive evaluator, and the parsers against any text. What clients see of whole nodes is
-//! tested with their SDKs, in `tests/dynamodb`.
+//! Property tests that compare expression evaluation with a reference model and feed random input
+//! to the parsers. End-to-end tests with the AWS SDKs are in `tests/dynamodb`.
 
 mod naive;
 
@@ -15,7 +15,8 @@ use crate::expression::Expressions;
 use crate::members::Members;
 use crate::partiql::statements::Statement;
 
-/// Has `read` parse this expression, which may use any of the values of `naive.rs`.
+/// Parses `text` as the expression parameter `param`, with the reference model's values defined as
+/// placeholders.
 fn parse<T>(
     member: &str,
     text: &str,
@@ -44,7 +45,7 @@ fn updated(text: &str, old: &Value) -> std::result::Result<Attributes, Fault> {
     update.apply(&item(old))
 }
 
-/// Texts that are made of what the grammars know, and of some things that they do not.
+/// Generates random sequences of valid and invalid tokens.
 fn soup() -> impl Strategy<Value = String> {
     let words = "a b #a #x :v0 :v3 :v7 :x ( ) ( ) [ ] [0] . , , = <> <= + - AND OR NOT IN BETWEEN SET REMOVE ADD \
         DELETE size( contains( list_append( if_not_exists( attribute_exists( SELECT * FROM WHERE INSERT INTO VALUE \
@@ -101,7 +102,7 @@ fn no_text_takes_a_parser_too_deep() {
         Statement::parse(&format!("INSERT INTO t VALUE {}", "[".repeat(8_000)), Vec::new())
             .is_err()
     );
-    // As libraries write 290 conditions in a row.
+    // Client libraries nest parentheses like this when they chain 290 conditions.
     let chain = format!("{}a=b{}", "(".repeat(290), " OR a=b)".repeat(290));
     assert!(condition(&chain).is_ok());
 }

@@ -1,11 +1,11 @@
-//! Conditions and updates as the developer guide words them, on plain JSON with small whole numbers. Nothing here
-//! uses the code that it is held against.
+//! A reference model of conditions and updates, written from the DynamoDB developer guide. It works
+//! on plain JSON with small integers and shares no code with the implementation.
 
 use proptest::prelude::*;
 use proptest::sample::select;
 use serde_json::{Map, Value, json};
 
-/// The paths, as expressions write them and as JSON pointers.
+/// The document paths under test, each as an expression path and as a JSON pointer.
 const PATHS: [(&str, &str); 6] = [
     ("#a", "/a"),
     ("b", "/b"),
@@ -15,7 +15,8 @@ const PATHS: [(&str, &str); 6] = [
     ("c[0]", "/c/L/0"),
 ];
 
-/// The values `:v0`, `:v1` and so on. The first four have an order.
+/// Returns the values of the placeholders `:v0`, `:v1` and so on. The first four have ordered
+/// types.
 pub fn values() -> Vec<Value> {
     vec![
         json!({"S": "a"}),
@@ -38,7 +39,8 @@ pub fn item() -> impl Strategy<Value = Value> {
 
 #[derive(Clone, Debug)]
 pub enum Test {
-    /// A path, an operator or function, and a value.
+    /// A predicate: an index into `PATHS`, an operator or function name, and an index into
+    /// `values()`.
     Is(usize, &'static str, usize),
     Not(Box<Test>),
     Both(Box<Test>, &'static str, Box<Test>),
@@ -77,7 +79,8 @@ fn order(one: &Value, other: &Value) -> Option<std::cmp::Ordering> {
 }
 
 impl Test {
-    /// Its text, with no more brackets than it needs below an operator that binds so tightly.
+    /// Formats the condition as an expression, in parentheses only if its precedence is lower than
+    /// `parent_precedence`.
     pub fn text(&self, below: u8) -> String {
         let (binds, text) = match self {
             Test::Both(one, word, other) => {
@@ -143,7 +146,8 @@ impl Test {
     }
 }
 
-/// What happens to an attribute: an action, with a path and a value that it may use.
+/// One update action: the target attribute, then the action name with the indexes of its path and
+/// value operands.
 pub type Change = (&'static str, (&'static str, usize, usize));
 
 pub fn changes() -> impl Strategy<Value = Vec<Change>> {
@@ -176,7 +180,7 @@ pub fn update_text(changes: &[Change]) -> String {
     sections.iter().map(|(section, all)| format!("{section} {} ", all.join(", "))).collect()
 }
 
-/// The item after an update; none if that is refused.
+/// Applies an update to `old`. Returns `None` if DynamoDB would reject it.
 pub fn update(changes: &[Change], old: &Value) -> Option<Value> {
     let mut new = old.as_object()?.clone();
     let of_number = |number: i64| json!({"N": number.to_string()});

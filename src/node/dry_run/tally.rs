@@ -1,7 +1,7 @@
-//! Compares what a candidate and the present module make of an item, and adds up the results.
+//! Compares the merge results of a candidate module and the current module, and aggregates them.
 //!
-//! Promises: every item that was tried is counted under exactly one verdict; the examples are
-//! bounded ([`MAX_LISTED`] of a kind, and the beginnings of values), whatever a table holds.
+//! Guarantees: every tested item is counted under exactly one outcome. Memory for examples is
+//! bounded: at most [`MAX_REQUESTED_EXAMPLES`] per outcome, with truncated values.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,22 +18,21 @@ use crate::protocol::siblings::SiblingSet;
 use crate::protocol::told;
 use crate::reconcile::trial::Trial;
 
-/// How many examples of each kind are kept unless the client asks for more: as many as a person
-/// reads.
+/// Default number of examples kept per outcome, small enough for a person to read.
 pub const MAX_EXAMPLES: usize = 10;
-/// How many examples a client can ask for, to list what fails. Those beyond [`MAX_EXAMPLES`] have
-/// no siblings, so that each takes some 10 KiB at most.
+/// Maximum number of examples per outcome that a client may request. Those beyond
+/// [`DEFAULT_EXAMPLE_COUNT`] omit siblings, so each takes at most about 10 KiB.
 pub const MAX_LISTED: usize = 1_000;
-/// For how many items the candidate's output is kept: some KiB each at most.
+/// Maximum number of items for which the candidate's printed output is kept, at a few KiB each.
 pub const MAX_WORDS: usize = 100;
-/// How much of a value is kept to be shown, in bytes.
+/// Maximum number of bytes of a value included in a dry run report.
 pub const MAX_SHOWN_BYTES: usize = 4 << 10;
-/// How many siblings of an example are kept.
+/// Maximum number of siblings included in an example.
 pub const MAX_SHOWN_SIBLINGS: usize = 16;
-/// How many different reasons for failures are counted apart; the rest are counted as one.
+/// Maximum number of distinct failure reasons counted separately. The rest share one counter.
 pub const MAX_REASONS: usize = 32;
 
-/// The beginning of some bytes, and their full length.
+/// A truncated value and its full length.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Shown {
     pub bytes: Bytes,
@@ -44,24 +43,24 @@ impl Shown {
     fn of(bytes: &Bytes) -> Self {
         let shown = &bytes[..bytes.len().min(MAX_SHOWN_BYTES)];
         Shown {
-            // The bytes are copied: a slice would keep the whole page in memory.
+            // Copy the prefix, because a slice would keep the entire scan page in memory.
             bytes: Bytes::copy_from_slice(shown),
             size_bytes: bytes.len() as u64,
         }
     }
 }
 
-/// One sibling of an example.
+/// One sibling of an example item, with its value truncated.
 #[derive(Clone, Debug)]
 pub struct ShownSibling {
     pub dot: Dot,
     pub written_at_us: u64,
     pub content_type: Arc<str>,
-    /// None for a tombstone.
+    /// The sibling's truncated value, or `None` for a tombstone.
     pub value: Option<Shown>,
 }
 
-/// What a client would get for an item.
+/// The result that a client would get from reading an item.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Seen {
     Value {
@@ -69,11 +68,11 @@ pub enum Seen {
         content_type: Arc<str>,
     },
     Deleted,
-    /// The siblings, because there is no module.
+    /// The siblings are returned unmerged, because the table has no module.
     Siblings,
-    /// The siblings, because the module declines.
+    /// The siblings are returned unmerged, because the module declined to resolve them.
     Unresolved,
-    /// The siblings, because the module failed, with the reason.
+    /// The siblings are returned unmerged, because the module failed for this reason.
     Failed(String),
 }
 
@@ -83,7 +82,7 @@ impl Seen {
     }
 }
 
-/// A [`Seen`] that is cut to be shown.
+/// A [`ReadResult`] with its value truncated for the report.
 #[derive(Clone, Debug)]
 pub enum ShownResult {
     Value { value: Shown, content_type: Arc<str> },
@@ -107,23 +106,23 @@ impl From<&Seen> for ShownResult {
     }
 }
 
-/// The result for one item.
+/// The outcome of comparing the candidate and the current module on one item.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Verdict {
-    /// A client gets the same from both modules.
+    /// Both modules give the client the same result.
     Same,
-    /// A client gets something else from the candidate.
+    /// The candidate gives the client a different result.
     Different,
-    /// The candidate failed.
+    /// The candidate module failed to merge the siblings.
     Failed,
-    /// The candidate declines.
+    /// The candidate module declined to resolve the siblings.
     Unresolved,
-    /// The candidate cannot read a stored state, even alone.
+    /// The candidate module fails on a stored state even without a conflict.
     Unreadable,
 }
 
 impl Verdict {
-    /// The verdict's name in JSON.
+    /// Returns the outcome's name in the JSON report.
     pub fn name(self) -> &'static str {
         match self {
             Verdict::Same => "same",
@@ -135,29 +134,29 @@ impl Verdict {
     }
 }
 
-/// An item that is worth showing.
+/// An item on which the candidate module failed or differed, included in the report.
 #[derive(Clone, Debug)]
 pub struct Example {
     pub verdict: Verdict,
     pub key: ItemKey,
-    /// The replica that it was read from.
+    /// The replica from which the item was read.
     pub replica: NodeId,
-    /// How many siblings it has.
+    /// The item's total number of siblings.
     pub siblings: u64,
-    /// The first of its siblings.
+    /// Previews of up to [`MAX_PREVIEW_SIBLINGS`] of the item's siblings.
     pub shown: Vec<ShownSibling>,
     pub present: ShownResult,
     pub candidate: ShownResult,
 }
 
-/// How often a reason was given, and the most fuel that it took.
+/// The number of failures with one reason, and their highest fuel consumption.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Failures {
     pub count: u64,
     pub fuel_max: u64,
 }
 
-/// What a module's calls took, over all items.
+/// The fuel and time consumed by each call of a module.
 #[derive(Clone, Debug, Default)]
 pub struct Costs {
     fuel: Vec<u64>,
@@ -189,63 +188,64 @@ impl Costs {
         self.time_us.push(cost.time_us);
     }
 
-    /// How many calls were measured.
+    /// Returns the number of module calls measured.
     pub fn count(&self) -> u64 {
         self.fuel.len() as u64
     }
 
-    /// The fuel that the calls took.
+    /// Returns the percentiles of fuel consumed per call.
     pub fn fuel(&self) -> Spread {
         Spread::of(self.fuel.clone())
     }
 
-    /// The time that the calls took.
+    /// Returns the percentiles of call duration, in microseconds.
     pub fn time_us(&self) -> Spread {
         Spread::of(self.time_us.clone())
     }
 }
 
-/// The sums of a dry run.
+/// The aggregated counts, costs and examples of a dry run.
 #[derive(Clone, Debug, Default)]
 pub struct Tally {
-    /// Items with several siblings; and items with one state, in tables of data types.
+    /// Number of tested items that have several siblings.
     pub sibling_sets: u64,
     pub states: u64,
-    /// How many of those are only tombstones, which no module folds.
+    /// Number of tested items that consist only of tombstones, for which no module runs.
     pub deleted: u64,
     pub same: u64,
     pub different: u64,
-    /// How many of the different ones clients get as siblings at present.
+    /// Number of items in `different` that the candidate merges and that clients currently get as
+    /// siblings.
     pub newly_folded: u64,
     pub failed: u64,
     pub unresolved: u64,
     pub unreadable: u64,
-    /// For how many of the failed, unresolved and unreadable ones clients get a value at present.
+    /// Number of items that currently merge successfully but would not with the candidate.
     pub lost: u64,
-    /// Why the candidate failed, or could not take a state.
+    /// The candidate module's failures, grouped by reason.
     pub failures: BTreeMap<String, Failures>,
-    /// How often the present module failed or declined.
+    /// Number of items that the current module failed or declined to merge.
     pub present_failed: u64,
     pub present: Costs,
     pub candidate: Costs,
     pub examples: Vec<Example>,
-    /// What the candidate printed, by item.
+    /// The debug output that the candidate module printed, by item.
     pub words: Vec<(ItemKey, String)>,
 }
 
-/// A table as it is, and as it would be with the candidate.
+/// Runs a table's current module and a candidate module on the same items.
 pub(super) struct Pair {
     pub trial: Trial,
     pub present: Arc<Table>,
     pub candidate: Arc<Table>,
-    /// Whether lone values are tried, too. A module first reads those at their first conflict: if
-    /// it refuses one then, clients lose a value that the present module would have folded.
+    /// Whether to test values without a conflict too. A module first sees such a value when a
+    /// conflict occurs, and may then fail where the current module would succeed.
     pub tries_values: bool,
-    /// How many examples of each kind are kept.
+    /// Maximum number of examples kept per outcome.
     pub examples: usize,
 }
 
-/// What a client sees of a module's reply.
+/// Converts a module's response to the result that a client would see.
 fn seen(siblings: &[GuestSibling], reply: GuestReply) -> Seen {
     match reply {
         GuestReply::Done { value: None, .. } => Seen::Deleted,
@@ -265,11 +265,11 @@ fn seen(siblings: &[GuestSibling], reply: GuestReply) -> Seen {
     }
 }
 
-/// What a client sees, and what the module took for it, if it was called.
+/// A read result and the cost of the module call, if there was one.
 type Look = (Seen, Option<GuestCost>);
 
 impl Pair {
-    /// What a client of this table gets.
+    /// Computes the result of reading the item with this table definition.
     fn look(&self, table: &Table, key: &ItemKey, set: &SiblingSet) -> Look {
         let mut ran = None;
         let response = told(table, key, set.clone(), |request| {
@@ -289,7 +289,8 @@ impl Pair {
         })
     }
 
-    /// Folds one version alone, as its first conflict would have it folded with others.
+    /// Runs the merge function on a single sibling, to check that it could handle that sibling in a
+    /// conflict.
     fn fold_alone(&self, digest: Digest, key: &ItemKey, siblings: &[GuestSibling]) -> Look {
         let request = GuestRequest {
             digest,
@@ -314,7 +315,8 @@ impl Pair {
         (folded, Some(cost))
     }
 
-    /// Why the candidate cannot fold a lone version, if lone versions are tried.
+    /// Returns the failure and fuel used if the candidate cannot merge a single sibling. Returns
+    /// `None` on success or if the check does not apply.
     fn refused_alone(
         &self,
         key: &ItemKey,
@@ -323,7 +325,7 @@ impl Pair {
     ) -> Option<(Seen, u64)> {
         let candidate = self.candidate.module.as_ref()?.digest;
         if !self.candidate.is_data_type() {
-            // If the present module refuses the version, too, nothing is lost.
+            // A plain value that the current module also rejects is not a regression.
             let present = self.present.module.as_ref()?.digest;
             let is_loss =
                 self.tries_values && self.fold_alone(present, key, siblings).0.is_folded();
@@ -335,7 +337,7 @@ impl Pair {
         (!folded.is_folded()).then_some((folded, cost.fuel))
     }
 
-    /// Runs both modules on one item, and counts the result. Blocks.
+    /// Runs both modules on one item and records the outcome. Blocks.
     pub fn try_item(&self, key: &ItemKey, set: &SiblingSet, replica: NodeId, tally: &mut Tally) {
         let is_single = set.len() == 1;
         match is_single {
@@ -357,8 +359,8 @@ impl Pair {
         cost.into_iter().for_each(|cost| tally.candidate.add(cost));
         let mut fuel = cost.unwrap_or_default().fuel;
         if is_single && candidate.is_folded() {
-            // The candidate must also be able to fold what it renders, or clients lose the item at
-            // its first conflict.
+            // Rendering is not enough: the candidate must also merge this state, or the item breaks
+            // at its first conflict.
             let refused = self.refused_alone(key, &guest_siblings(set), tally);
             if let Some((reason, burnt)) = refused {
                 (candidate, fuel) = (reason, burnt);
@@ -375,7 +377,7 @@ impl Pair {
             let shown = if told < MAX_EXAMPLES {
                 show(set)
             } else {
-                // Long lists hold only names and reasons.
+                // Omit the siblings of further examples, to bound the report's size.
                 Vec::new()
             };
             tally.examples.push(Example {
@@ -404,7 +406,7 @@ fn show(set: &SiblingSet) -> Vec<ShownSibling> {
 }
 
 impl Tally {
-    /// Counts one item under its verdict.
+    /// Determines an item's outcome and updates the counters.
     fn judge(&mut self, is_single: bool, present: &Seen, candidate: &Seen, fuel: u64) -> Verdict {
         self.lost += u64::from(present.is_folded() && !candidate.is_folded());
         match candidate {
@@ -446,17 +448,17 @@ impl Tally {
         failures.fuel_max = failures.fuel_max.max(fuel);
     }
 
-    /// For how many items clients get a value at present, and would get another one.
+    /// Returns the number of currently merged items whose value would change.
     pub fn changed(&self) -> u64 {
         self.different - self.newly_folded
     }
 
-    /// Whether an item that works at present would fail or change.
+    /// Returns whether any currently readable item would fail or change.
     pub fn harms(&self) -> bool {
         self.lost + self.changed() > 0
     }
 
-    /// How many items were tried.
+    /// Returns the total number of items tested.
     pub fn tried(&self) -> u64 {
         self.sibling_sets + self.states
     }

@@ -1,10 +1,9 @@
-//! Trials: try a change of tables or modules on a sample of the items before it is made, to find
-//! out what it would do to clients' reads.
+//! Preflight check for table and module changes: a short dry run on sampled items that detects
+//! reads that would fail or change.
 //!
-//! Promises: nothing is written; items in conflict come before others, from all over the ring, and
-//! so from all nodes; a trial ends after [`LOOK_TIME`] and [`FOLD_TIME`], and one fold more. Not
-//! promised: that all of a large table is tried, nor anything about partitions that no node gives
-//! at the moment.
+//! Guarantees: nothing is written. Items are sampled from across the ring, and conflicts are tested
+//! first. The check takes at most [`SAMPLING_TIMEOUT`] plus [`MERGE_TIMEOUT`] plus one merge. It
+//! may cover only part of a large table, and skips unavailable partitions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -21,27 +20,27 @@ use crate::protocol::message::{Refusal, Response};
 use crate::protocol::siblings::SiblingSet;
 use crate::reconcile::trial::Trial;
 
-/// How long items are collected from all tables of a change, while the operator waits.
+/// Time budget for sampling items, shared by all tables that a change affects.
 const LOOK_TIME: Duration = Duration::from_secs(3);
-/// How long the collected items are folded.
+/// Time budget for merging the sampled items, shared by all affected tables.
 const FOLD_TIME: Duration = Duration::from_secs(5);
-/// How long to wait for another trial: longer than one takes.
+/// Maximum wait for another preflight check to finish. Longer than one check takes.
 const TURN_TIME: Duration = Duration::from_secs(30);
-/// From how many places of the ring pages are read in turn: enough to cover each node of a usual
-/// cluster.
+/// Number of ring segments sampled round-robin: enough to reach every node of a typical cluster.
 const STRETCHES: u32 = 16;
-/// How many items a page has at most.
+/// Maximum number of items per sampled page.
 const PAGE_ITEMS: u32 = 256;
-/// How many items in conflict are tried, and how many others. With so many, a module that fails for
-/// one value in a thousand is found more than half of the time.
+/// Maximum number of conflicting items sampled. A module that fails on one value in a thousand is
+/// detected more than half of the time.
 const MAX_CONFLICTS: usize = 1_000;
 const MAX_OTHERS: usize = 1_000;
-/// The most items without a conflict that one page gives, so that they come from many places.
+/// Maximum number of conflict-free items taken from one page, which spreads the sample over the
+/// ring.
 const OTHERS_OF_A_PAGE: usize = 64;
-/// About how many bytes of items are held.
+/// Approximate memory limit for the sampled items.
 const MAX_SAMPLE_BYTES: u64 = 32 << 20;
 
-/// A table before a change and after it.
+/// A table before and after a catalog change.
 struct Change {
     present: Arc<Table>,
     after: Arc<Table>,
@@ -49,15 +48,15 @@ struct Change {
 
 type Row = (NodeId, ItemKey, SiblingSet);
 
-/// Items to be tried.
+/// The items sampled from one table for a preflight check.
 #[derive(Default)]
 struct Sample {
     conflicts: Vec<Row>,
     others: Vec<Row>,
     bytes: u64,
-    /// Items that were read.
+    /// Number of items scanned, including those left out of the sample.
     items: u64,
-    /// Whether all items were read.
+    /// Whether the scan reached the end of every ring segment.
     is_whole: bool,
 }
 
@@ -88,16 +87,15 @@ impl Sample {
     }
 }
 
-/// The unread rest of one part of the ring.
+/// The part of a contiguous partition range that has not been sampled yet.
 struct Stretch {
     place: Place,
     last: Partition,
 }
 
 impl Node {
-    /// Refuses a change of the catalog after which clients would lose something that they get at
-    /// present, or would get something else. `name` is what an operator repeats to make the change
-    /// all the same.
+    /// Rejects a catalog change that would make reads of stored items fail or return different
+    /// values. `name` is the value that the operator must pass to confirm it anyway.
     pub async fn try_change(&self, change: &CatalogChange, name: &str) -> Result<(), AdminError> {
         let stamp = Stamp { at_us: self.ports.clock.now().wall_us, by: self.name.clone() };
         let changes = Change::of(&self.catalog(), change, &stamp);
@@ -123,8 +121,8 @@ impl Node {
         })
     }
 
-    /// Tries changes on the tables' items. Returns the reports of those that would make reads fail
-    /// or change.
+    /// Tests each table change on sampled items, and returns the reports of those that would break
+    /// or alter reads.
     async fn try_changes(&self, changes: Vec<Change>) -> Result<Vec<Report>, AdminError> {
         if changes.is_empty() {
             return Ok(Vec::new());
@@ -160,7 +158,7 @@ impl Node {
         Ok(reports)
     }
 
-    /// Collects items of a table from all over the ring, in turn.
+    /// Samples a table's items round-robin from all ring segments.
     async fn sample(&self, table: TableId, time: Duration) -> Sample {
         let clock = self.ports.clock.clone();
         let deadline_ms = clock.now().monotonic_ms + time.as_millis() as u64;
@@ -191,7 +189,8 @@ impl Node {
         sample
     }
 
-    /// Reads one page, and returns what is left of the stretch.
+    /// Adds one page of a ring segment to the sample. Returns the rest of the segment, or `None`
+    /// once it is exhausted.
     async fn sample_stretch(
         &self,
         table: TableId,
@@ -225,15 +224,15 @@ impl Node {
 }
 
 impl Change {
-    /// The tables that a change of the catalog would alter.
+    /// Returns the tables whose reads a catalog change could affect.
     fn of(catalog: &Catalog, change: &CatalogChange, stamp: &Stamp) -> Vec<Self> {
         if matches!(change, CatalogChange::SetTable { name, .. } if catalog.table(name).is_none()) {
-            // A new table has no items, and changes no other one.
+            // A new table has no items and does not affect other tables.
             return Vec::new();
         }
         let mut after = catalog.clone();
         if after.apply(change, stamp).is_err() {
-            // The caller that makes the change is told why it is refused.
+            // An invalid change needs no check. The error is reported when the caller applies it.
             return Vec::new();
         }
         let mut after = after.resolve();
@@ -245,7 +244,8 @@ impl Change {
         changes.filter(Change::matters).collect()
     }
 
-    /// Whether clients may get something else for the same items.
+    /// Returns whether read results may change, because of a different module or a lower value size
+    /// limit.
     fn matters(&self) -> bool {
         let digest = |table: &Table| table.module.as_ref().map(|module| module.digest);
         let most = |table: &Table| table.definition.max_value_bytes;
@@ -253,19 +253,19 @@ impl Change {
         digest(&self.present) != digest(&self.after) || is_narrower
     }
 
-    /// Whether one of the two stores states, and the other the clients' values.
+    /// Returns whether the table switches between plain values and data type states.
     fn is_of_other_kind(&self) -> bool {
-        // The kind of a deleted reconciler is unknown; the new one may be the same again.
+        // The format of a deleted reconciler is unknown, so it is not treated as a mismatch.
         self.present.module.is_some()
             && self.after.module.is_some()
             && self.present.is_data_type() != self.after.is_data_type()
     }
 }
 
-/// A sandbox, and what is ready in it.
+/// A dry run sandbox and the digests of the modules compiled in it.
 type Begun = (Trial, BTreeSet<Digest>);
 
-/// Tries a sample. Blocks.
+/// Runs the old and the new module on the sampled items. Blocks.
 fn fold(
     modules: &dyn Modules,
     (mut trial, mut ready): Begun,
@@ -318,7 +318,7 @@ fn fold(
     Ok(((pair.trial, ready), report))
 }
 
-/// What the change would do to the items of a table, for the operator.
+/// Summarizes for the operator how many items would become unreadable or change.
 fn tell(report: &Report) -> String {
     let Tally { lost, failures, .. } = &report.tally;
     let changed = report.tally.changed();

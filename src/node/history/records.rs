@@ -1,7 +1,8 @@
-//! The history of a table for backups, group by group.
+//! Reads a table's history per Raft group, for backups.
 //!
-//! A transaction counts from its decision on, but each of its items gets its record only when its claim is
-//! replaced. So a backup that has read the items first waits for that.
+//! A transaction takes effect when it commits, but each item's history record is written only when
+//! its write intent is resolved. A backup that has read the items must therefore wait for those
+//! intents to be resolved.
 
 use std::time::Duration;
 
@@ -17,14 +18,14 @@ use crate::protocol::strict::request::{
 };
 use crate::protocol::strict::transactions::{HOMES, judging};
 
-/// How many decisions, or records, are read of a group at a time, and about how many bytes of records.
+/// Maximum number of transaction records or history records read from a Raft group per request.
 const LISTED: usize = 4_096;
 const GROUP_BYTES: u32 = 256 << 10;
-/// How many groups are asked for records at a time, and after how many bytes an answer ends.
+/// Number of Raft groups read in parallel.
 const GROUPS: usize = 8;
 const ANSWER_BYTES: usize = 8 << 20;
-/// How often, and after which pause, the node looks whether the claims of transactions are gone: for longer than
-/// their groups need to see to those of a coordinator that has died.
+/// Maximum number of polls for unresolved write intents. The total wait exceeds the time needed to
+/// clean up after a crashed coordinator.
 const LOOKS: usize = 100;
 const PAUSE: Duration = Duration::from_millis(100);
 
@@ -41,7 +42,8 @@ fn followed(told: Response) -> Option<Followed> {
 }
 
 impl Node {
-    /// The home items in these ranges of groups whose transactions are committed, and may still have claims.
+    /// Scans the given ranges for records of committed transactions that may still have write
+    /// intents, and returns their keys as ranges.
     async fn unsettled(
         &self,
         mut left: Vec<(Partition, KeyRange)>,
@@ -66,7 +68,8 @@ impl Node {
         Ok(found)
     }
 
-    /// The place of each group up to which its history has all that was done before this call.
+    /// Returns a position per Raft group up to which the history contains every write committed
+    /// before this call.
     pub async fn settled(&self, table: &Table, shelf: Shelf) -> Result<Vec<Version>, Refusal> {
         let groups = self.all_groups();
         let mut open = groups.iter().map(|it| (*it, KeyRange::of_table(HOMES))).collect();
@@ -82,7 +85,8 @@ impl Node {
         Err(Refusal::NotReady(why.to_owned()))
     }
 
-    /// The records behind these places, of the first groups that have one.
+    /// Reads the history records after each group's position, until the response size limit is
+    /// reached. Skips groups whose position is `None`.
     pub async fn records(
         &self,
         table: &Table,

@@ -1,9 +1,11 @@
-//! Follows the definitions of tables: builds indexes that were added, and removes the rows of indexes and
-//! histories that were dropped.
+//! Background task that backfills new secondary indexes and deletes the rows of dropped indexes and
+//! histories.
 //!
-//! The first node that is up does that for all. Each group notes which indexes it has built, so another
-//! node goes on where this one ended. Promises: an index counts as built in a group when the entries of
-//! all its items have arrived; each step may be done twice, and by two nodes at once.
+//! It runs on the live node with the lowest id. Each Raft group records its complete indexes, so
+//! another node can resume the work.
+//!
+//! Guarantees: a group marks an index as complete only after all its items' entries have been
+//! delivered. Every step is idempotent and safe to run on two nodes concurrently.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
@@ -22,18 +24,18 @@ use crate::protocol::strict::derived::outbox::Letter;
 use crate::protocol::strict::derived::{Chore, Derivation};
 use crate::protocol::strict::request::{Listed, Part, Response as Told, Verdict, Version};
 
-/// How often the node looks for changed definitions, and whether entries have arrived.
+/// Interval between checks for changed table definitions and for delivered index entries.
 const LOOK: Duration = Duration::from_millis(200);
-/// The pause after a group has not answered.
+/// Delay before index maintenance is retried after a failed request.
 const AGAIN: Duration = Duration::from_secs(2);
-/// Through how many groups it goes at a time.
+/// Number of Raft groups processed in parallel.
 const GROUPS: usize = 16;
-/// How many rows go with one entry of a log: a millisecond or two of a disk.
+/// Number of rows deleted per Raft log entry, which takes a millisecond or two of disk time.
 const REMOVED: usize = 500;
 
-/// Follows the definitions until the node is dropped.
+/// Keeps secondary indexes in sync with the table definitions, until the node is dropped.
 pub async fn build(node: Weak<Node>) {
-    // The revision of each table that all groups follow.
+    // The definition revision of each table that all Raft groups have fully applied.
     let mut done: BTreeMap<TableId, u64> = BTreeMap::new();
     loop {
         tokio::time::sleep(LOOK).await;
@@ -60,14 +62,15 @@ pub async fn build(node: Weak<Node>) {
     }
 }
 
-/// The rest of a range after this list; none if it went through all of it.
+/// Returns the part of `range` after this page, or `None` if the scan is complete.
 pub(super) fn rest(range: KeyRange, listed: &Listed) -> Option<KeyRange> {
     let reached = listed.reached.as_ref();
     reached.map(|key| range.beyond(key, false))
 }
 
 impl Node {
-    /// Has all groups derive what a table says.
+    /// Sends the table's definition to all Raft groups, backfills incomplete indexes and deletes
+    /// dropped ones.
     async fn follow_definition(&self, table: &Arc<Table>) -> Result<(), Refusal> {
         let Some(derivation) = derivations::all(table) else {
             return Ok(());
@@ -85,7 +88,8 @@ impl Node {
         self.remove_unused(table, &derivation).await
     }
 
-    /// Refuses to go on with a table that has another definition by now.
+    /// Fails if the table was dropped, or its indexes or history were redefined, since `table` was
+    /// read.
     pub(super) fn is_unchanged(&self, table: &Table) -> Result<(), Refusal> {
         let tables = self.tables();
         let now = tables.get(&table.name);
@@ -95,7 +99,7 @@ impl Node {
         }
     }
 
-    /// Gives all items of these groups their entries.
+    /// Creates the index entries for all items in the given Raft groups.
     async fn fill(
         &self,
         table: &Table,
@@ -104,7 +108,8 @@ impl Node {
     ) -> Result<(), Refusal> {
         let begin = |group| (group, KeyRange::of_table(table.id), Version(0));
         let mut left: VecDeque<_> = groups.into_iter().map(begin).collect();
-        // The groups whose items have had their turn, each with its last write for that.
+        // Raft groups whose items have all been reindexed, each with the version of its last
+        // backfill write.
         let mut filled = Vec::new();
         while !left.is_empty() || !filled.is_empty() {
             self.is_unchanged(table)?;
@@ -136,7 +141,8 @@ impl Node {
         Ok(())
     }
 
-    /// Has those of these groups note the index as built whose letters have arrived, and returns the rest.
+    /// Marks the index as complete in the groups whose outbox has delivered all backfill entries.
+    /// Returns the other groups.
     async fn finish(
         &self,
         table: &Table,
@@ -149,7 +155,7 @@ impl Node {
         let outboxes = self.lists(filled.iter().map(first).collect()).await?;
         let (mut done, mut waiting) = (Vec::new(), Vec::new());
         for ((group, last), outbox) in filled.into_iter().zip(outboxes) {
-            // A letter has the version after that of its item's write.
+            // An outbox record has the version that follows the write that produced it.
             match outbox
                 .items
                 .first()
@@ -163,7 +169,7 @@ impl Node {
         Ok(waiting)
     }
 
-    /// Removes the rows of histories and indexes that the table does not have any more.
+    /// Deletes the rows of the table's dropped indexes and histories.
     pub(super) async fn remove_unused(
         &self,
         table: &Table,
@@ -196,7 +202,7 @@ impl Node {
     }
 }
 
-/// The version of a write that is done.
+/// Returns the version of a successful write, or `None` for any other response.
 fn version(told: Told) -> Option<Version> {
     match told {
         Told::Written { verdict: Verdict::Done { version }, .. } => Some(version),

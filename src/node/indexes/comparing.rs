@@ -1,8 +1,10 @@
-//! Holds indexes against their items, and mends what differs.
+//! Background task that verifies secondary indexes against their items and repairs mismatches.
 //!
-//! Entries go wrong only when writes are lost: after `kinfold cluster recover`, which removes members, or
-//! by a bug. Promises: the comparison only reads; what it finds is mended by the item's leader from the
-//! item as it is then, so an entry that was merely on its way does no harm.
+//! Entries diverge only through a bug, or when writes are lost in `kinfold cluster recover`, which
+//! removes members.
+//!
+//! Guarantees: verification is read-only. The item's Raft leader repairs a mismatch from the item's
+//! current state, so a false positive caused by an in-flight entry is harmless.
 
 use std::sync::Weak;
 use std::time::Duration;
@@ -22,15 +24,17 @@ use crate::protocol::strict::derived::Chore;
 use crate::protocol::strict::derived::index::{Entry, Index, home};
 use crate::protocol::strict::request::{Ask, Item, Part};
 
-/// How often all indexes are compared, and how soon after a start.
+/// Interval between full verifications of all secondary indexes.
 const EVERY: Duration = Duration::from_secs(24 * 3_600);
 const FIRST: Duration = Duration::from_secs(3_600);
-/// How often the node looks whether it is time, or whether members were removed.
+/// Interval between checks for a scheduled verification or a removed member.
 const LOOK: Duration = Duration::from_secs(10);
-/// How many times as long as a page took the comparison rests after it, so that clients go first.
+/// After each page, verification sleeps for this multiple of the page's duration, to give clients
+/// priority.
 const REST: u32 = 2;
 
-/// Compares all indexes now and then, if this is the first node that is up, until it is dropped.
+/// Verifies all indexes periodically and after a member is removed, until the node is dropped. Runs
+/// only on the live node with the lowest id.
 pub async fn compare(node: Weak<Node>) {
     let (mut due, mut removed) = (Instant::now() + FIRST, None);
     loop {
@@ -60,7 +64,8 @@ impl Node {
         members.filter(|it| it.status == Status::Removed).count()
     }
 
-    /// Compares the complete indexes of a table with its items, and returns how many entries it mended.
+    /// Verifies a table's complete indexes against its items, and returns the number of entries
+    /// repaired.
     pub async fn compare_indexes(&self, table: &Table) -> Result<usize, Refusal> {
         let Some(derivation) = derivations::all(table) else {
             return Ok(0);
@@ -80,7 +85,8 @@ impl Node {
         Ok(mended)
     }
 
-    /// Looks for the entry of each item of a group, and for the item of each entry there.
+    /// Checks that each item in a Raft group has its index entry, and that each entry has its item.
+    /// Returns the number of repairs.
     async fn compare_group(
         &self,
         table: &Table,
@@ -122,7 +128,7 @@ impl Node {
         self.about_item(table, key, chore(Chore::Mend { index, stale }))
     }
 
-    /// What mends those of these items of a group whose entries are missing or different.
+    /// Returns repair requests for the items whose index entries are missing or incorrect.
     async fn missing(
         &self,
         table: &Table,
@@ -147,7 +153,7 @@ impl Node {
         Ok(wrong.map(|(_, (key, _))| self.mend(table, index, key, None)).collect())
     }
 
-    /// What removes those of these entries whose items are gone or have other fields.
+    /// Returns repair requests for the index entries whose items were deleted or no longer match.
     async fn stale(
         &self,
         table: &Table,

@@ -1,6 +1,5 @@
-//! Counts requests without a key that allows what they ask.
-//!
-//! Promises: a series is shown once something was counted in it, not before.
+//! Counts requests whose access key is missing or lacks permission. A series appears only after its
+//! first increment.
 
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -13,11 +12,11 @@ struct Labels {
     reason: &'static str,
 }
 
-/// Such requests, by what they asked for and what was missing.
+/// Counter of unauthorized requests, by action and reason.
 pub(super) struct Insufficient(Labelled<Labels, Counter>);
 
 impl Insufficient {
-    /// Begins with no series.
+    /// Registers the counter, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
         let counted = Labelled::default();
         registry.register(

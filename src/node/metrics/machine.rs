@@ -1,9 +1,9 @@
-//! What a node's machine has counted, for `/metrics`.
+//! Exports the protocol state machine's counters to `/metrics`.
 
 use super::{Family, Samples, gauge};
 use crate::protocol::machine::{Counters, Kind};
 
-/// What the machine counted, as families.
+/// Converts the state machine's counters to metric families.
 pub fn of_machine(counters: &Counters) -> Vec<Family> {
     let mut families: Vec<Family> = Vec::new();
     for measure in counters.measures() {

@@ -1,13 +1,12 @@
-//! Metrics in the text format that Prometheus had before OpenMetrics, version 0.0.4.
+//! Converts OpenMetrics text to the Prometheus text format, version 0.0.4.
 //!
-//! The two differ in little: here a counter's family is named like its samples, with
-//! `_total`, and there are no units and no mark at the end.
+//! In that format, counter family names include the `_total` suffix, and there are no `# UNIT` or
+//! `# EOF` lines.
 
-/// OpenMetrics text in the older format.
+/// Converts OpenMetrics text to the Prometheus 0.0.4 text format.
 pub fn of(open_metrics: &str) -> String {
     let mut text = String::with_capacity(open_metrics.len());
-    // In this format a family's name depends on its type, and its help, which needs the name, comes
-    // first.
+    // Buffer each HELP line until its TYPE line, because the type determines the family's name.
     let mut help = None;
     for line in open_metrics.lines() {
         if let Some(described) = line.strip_prefix("# HELP ") {

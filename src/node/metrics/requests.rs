@@ -1,8 +1,7 @@
-//! Counts requests by kind, status and code.
+//! Counts requests by kind, HTTP status and error code.
 //!
-//! Promises: a series is shown once something was counted in it, not before. The counters for the
-//! usual outcomes of requests for items are found by index, since hashing labels takes longer than
-//! all other counting of a request.
+//! A series appears only after its first increment. Series for successful item requests are cached
+//! in an array, because hashing the labels would dominate the cost of recording.
 
 use std::sync::OnceLock;
 
@@ -12,7 +11,7 @@ use prometheus_client::metrics::family::Family as Labelled;
 use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 
-/// The kind under which a request is counted.
+/// The `kind` label of a request in the metrics.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Get,
@@ -20,18 +19,18 @@ pub enum Kind {
     Put,
     Delete,
     Operation,
-    /// A request that is not for a single item. Its endpoint gives the label's value.
+    /// Any request other than a single-item request, with its endpoint's label value.
     Other(&'static str),
 }
 
-/// How many kinds of requests for single items there are.
+/// Number of single-item request kinds, whose metric series are cached.
 const OF_ITEMS: usize = 5;
 
 impl Kind {
-    /// The kind of a request for which there is no endpoint.
+    /// The label for requests that match no endpoint.
     pub const UNKNOWN: Self = Kind::Other("unknown");
 
-    /// The index among requests for items, and the label's value.
+    /// Returns the index of the cached series (single-item requests only) and the label value.
     fn place(self) -> (Option<usize>, &'static str) {
         match self {
             Kind::Get => (Some(0), "get"),
@@ -56,7 +55,7 @@ struct KindLabels {
     kind: &'static str,
 }
 
-/// Counters for the usual outcomes of one kind, looked up when they are first needed.
+/// Lazily cached handles to the most frequently updated series of one request kind.
 #[derive(Default)]
 struct Usual {
     ok: OnceLock<Counter>,
@@ -64,7 +63,7 @@ struct Usual {
     seconds: OnceLock<Histogram>,
 }
 
-/// All requests that were answered.
+/// Counters and latency histograms of completed HTTP requests.
 pub(super) struct Requests {
     counted: Labelled<RequestLabels, Counter>,
     seconds: Labelled<KindLabels, Histogram>,
@@ -72,7 +71,7 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// Begins with no series.
+    /// Registers the request metrics, initially without any series.
     pub(super) fn new(registry: &mut Registry) -> Self {
         let counted = Labelled::default();
         registry.register("requests", "HTTP requests answered", counted.clone());
@@ -81,7 +80,7 @@ impl Requests {
         Requests { counted, seconds, usual: Default::default() }
     }
 
-    /// Counts a request that was answered.
+    /// Increments the counter for a completed request.
     pub(super) fn count(&self, kind: Kind, status: u16, code: &'static str) {
         let (place, kind) = kind.place();
         let labels = RequestLabels { kind, status, code };
@@ -96,7 +95,7 @@ impl Requests {
         usual.get_or_init(|| self.counted.get_or_create_owned(&labels)).inc();
     }
 
-    /// Notes how long a request took.
+    /// Records a request's latency.
     pub(super) fn observe(&self, kind: Kind, seconds: f64) {
         let (place, kind) = kind.place();
         let labels = KindLabels { kind };

@@ -1,16 +1,16 @@
-//! The present state of a node and its machine, for `/metrics`.
+//! Gauges for the node's cluster view and for its process.
 //!
-//! Metrics of the process have the names that Prometheus's client libraries give them everywhere.
+//! Process metrics use the standard names of the Prometheus client libraries.
 
 use super::{Family, Labels, Samples, gauge};
 use crate::ClusterView;
 
-/// What a node knows of itself.
+/// The node status that is exported as gauges.
 pub struct NodeState {
     pub cluster: ClusterView,
-    /// Whether clients should use this node.
+    /// Whether load balancers should send clients to this node.
     pub is_ready: bool,
-    /// When the node was made, in seconds since 1970.
+    /// The node's start time, in seconds since the Unix epoch.
     pub started_s: f64,
 }
 
@@ -18,7 +18,7 @@ fn labelled(name: &'static str, help: &'static str, samples: Vec<(Labels, f64)>)
     Family { name, help, samples: Samples::Gauge(samples) }
 }
 
-/// The node's view of the cluster, as families.
+/// Converts the node's status and cluster view to metric families.
 pub fn of_node(state: &NodeState) -> Vec<Family> {
     let NodeState { cluster, is_ready, started_s } = state;
     let info = vec![
@@ -69,7 +69,7 @@ pub fn of_node(state: &NodeState) -> Vec<Family> {
     ]
 }
 
-/// Memory and files of the process, where the system tells them as Linux does.
+/// Returns the process's memory and file descriptor metrics. Empty on systems without `/proc`.
 pub fn of_process() -> Vec<Family> {
     let mut families = Vec::new();
     let mut add = |name, help, value: Option<u64>| {
@@ -93,7 +93,7 @@ fn resident_bytes() -> Option<u64> {
     Some(kilobytes * 1024)
 }
 
-/// How many files the process may open; none where the system does not say, or sets no limit.
+/// Returns the process's limit on open files, or `None` if it is unknown or unlimited.
 pub fn max_files() -> Option<u64> {
     let limits = std::fs::read_to_string("/proc/self/limits").ok()?;
     let line = limits.lines().find_map(|line| line.strip_prefix("Max open files"))?;

@@ -1,7 +1,7 @@
-//! Counts what clients read and write, by table.
+//! Per-table metrics: reads, writes and change feed lag.
 //!
-//! Promises: counting takes a lookup in a small map and an addition; a deleted table is forgotten
-//! when the metrics are next read.
+//! Recording costs one lookup in a small map and an atomic addition. A dropped table's counters are
+//! removed at the next scrape.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,11 +13,11 @@ use crate::protocol::access::limits::Usage;
 use crate::protocol::catalog::Table;
 use crate::protocol::id::TableId;
 
-/// How long the last note of how far a reader is behind counts. A reader that goes on asks again
-/// far sooner, and one that has stopped is not shown as behind.
+/// Time after which a change feed lag sample expires, so that a stopped consumer is not reported as
+/// lagging. Active consumers poll far more often.
 const BEHIND_COUNTS_MS: u64 = 600_000;
 
-/// How far the last reader of a table's changes was behind.
+/// The most recently observed lag of a table's change feed consumer.
 #[derive(Default)]
 struct Behind {
     seconds: AtomicU64,
@@ -39,23 +39,23 @@ impl Behind {
     }
 }
 
-/// What was read and written of one table.
+/// The usage counters of one table.
 struct Counts {
     name: Arc<str>,
     reads: AtomicU64,
     writes: AtomicU64,
-    /// How old the last change was that a reader got while further changes followed.
+    /// Age of the last change returned to a change feed consumer that had more changes pending.
     behind: Behind,
 }
 
-/// The counts of all tables that were used.
+/// The counters of every table that has received requests.
 pub(super) struct ByTable {
     tables: RwLock<BTreeMap<TableId, Counts>>,
     since: Stopwatch,
 }
 
 impl ByTable {
-    /// Begins with no tables.
+    /// Creates an empty set of per-table counters.
     pub fn new() -> Self {
         ByTable { tables: RwLock::default(), since: Stopwatch::start() }
     }
@@ -64,7 +64,7 @@ impl ByTable {
         self.since.elapsed_ns() / 1_000_000
     }
 
-    /// Counts what a request used of a table.
+    /// Adds a request's reads and writes to the table's counters.
     pub fn count(&self, id: TableId, name: &Arc<str>, used: Usage) {
         let add = |counts: &Counts| {
             counts.reads.fetch_add(used.reads, Ordering::Relaxed);
@@ -84,8 +84,8 @@ impl ByTable {
         }));
     }
 
-    /// Notes how far a reader of a table's changes is behind. The table is in the map, since the
-    /// read itself was counted before.
+    /// Records a change feed consumer's lag. The table already has counters, because the read was
+    /// recorded first.
     pub fn set_behind(&self, id: TableId, seconds: u64) {
         let tables = self.tables.read().unwrap_or_else(PoisonError::into_inner);
         if let Some(counts) = tables.get(&id) {
@@ -93,7 +93,8 @@ impl ByTable {
         }
     }
 
-    /// All counts as families. Tables that are missing in `there` are forgotten.
+    /// Returns the usage and lag metrics, discarding the counters of tables that are not in
+    /// `existing`.
     pub fn families<'t>(&self, there: impl Iterator<Item = &'t Arc<Table>>) -> [Family; 2] {
         let there: Vec<&Arc<Table>> = there.collect();
         let mut tables = self.tables.write().unwrap_or_else(PoisonError::into_inner);

@@ -1,23 +1,23 @@
-//! Reserves heartbeats before a node uses them;
-//! [`membership::lease`](super::super::membership::lease) says why.
+//! Durably reserves ranges of heartbeat numbers before the node gossips them. See
+//! [`membership::lease`](super::super::membership::lease) for the rationale.
 
 use super::super::effect::StoreRequest;
 use super::super::io::{Io, Job};
 use super::super::membership::lease::{LEASE_RECORD, Lease};
 
-/// The heartbeats that this node has reserved.
+/// Renews this node's durable reservation of heartbeat numbers.
 #[derive(Default)]
 pub(crate) struct Leasing {
     lease: Option<Lease>,
     /// The incarnation and heartbeat at which the lease was last checked.
     looked_at: (u64, u64),
-    /// Whether the last heartbeats of this life are reserved.
+    /// Whether the final lease before shutdown has been requested.
     has_last: bool,
 }
 
 impl Leasing {
-    /// Reserves the next heartbeats. A node that stops does it once more, while its store is
-    /// still open.
+    /// Renews the lease if needed. A draining node writes a final lease while its store is still
+    /// open.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let membership = &io.cluster.membership;
         let me = membership.me();
@@ -44,7 +44,7 @@ impl Leasing {
         }
     }
 
-    /// The store could not write the reservation. The node asks it again with the next heartbeat.
+    /// Handles a failed lease write by retrying at the next heartbeat.
     pub fn on_failed(&mut self) {
         self.lease = None;
     }

@@ -1,8 +1,8 @@
-//! What a node knows of its cluster: members, which nodes own what, and the tables.
+//! The node's view of the cluster: members, partition placement and tables.
 //!
-//! The parts of the machine read it. Only the [machine](super::machine) changes it, when gossip or
-//! an operator brings news. Promises: after every change, rings and tables are those of the
-//! membership's layouts and catalog.
+//! Components read this view. Only the [state machine](super::machine) updates it, in response to
+//! gossip or operator commands. Invariant: the rings and tables always match the membership's
+//! layouts and catalog.
 
 pub(super) mod lease;
 pub(super) mod modules;
@@ -22,51 +22,48 @@ use super::sabotage::{Variant, broken};
 use super::siblings::SiblingSet;
 use super::trees::{Class, NO_CLASS};
 
-/// The tables that exist, by name.
+/// The cluster's tables, by name.
 pub type Tables = BTreeMap<Arc<str>, Arc<Table>>;
 
-/// The owners of a partition's items of this class.
+/// Returns a partition's primaries for tables with the replication factor `class`.
 pub(super) fn owners(ring: &Ring, partition: Partition, class: Class) -> &[NodeId] {
     ring.primaries(partition, class as usize)
 }
 
-/// The format version since which nodes give modules the name of an operation, by which a module
-/// recognises one that is sent again.
+/// The first format version in which nodes pass operation ids to modules for deduplication.
 const NAMES_SINCE: u32 = 5;
 
-/// How the tables' numbers of replicas changed.
+/// The effect of a catalog change on the tables' replication factors.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Reclassed {
-    /// Every item is in the class that it was in.
+    /// No table's replication factor changed.
     Not,
-    /// There are new tables. Rows of theirs that arrived before them are in the class `NO_CLASS`.
+    /// Tables were added. Any of their rows that arrived earlier were hashed under `NO_CLASS`.
     Grown,
-    /// Tables were deleted, or have another number of replicas.
+    /// A table was dropped, or its replication factor changed.
     Changed,
 }
 
-/// What this node knows of its cluster.
+/// This node's view of cluster membership, rings and tables.
 pub(super) struct Cluster {
     pub membership: Membership,
-    /// The ring that reads use: its owners are known to hold their items.
+    /// The ring that reads use. Its primaries are known to have all their data.
     reading: Option<Arc<Ring>>,
-    /// The rings that writes must reach, of the latest layout first: at most `MAX_LAYOUTS`.
+    /// The rings that writes must reach, newest layout first; at most `MAX_LAYOUTS`.
     writing: Vec<Arc<Ring>>,
     tables: Arc<Tables>,
     by_id: BTreeMap<TableId, Arc<Table>>,
-    /// Tables that were deleted.
     ended: BTreeSet<TableId>,
-    /// The classes that tables have.
+    /// The distinct replication factors of eventual tables.
     classes: BTreeSet<Class>,
-    /// While this node's disk is being refilled: the partitions that lack data. None before the
-    /// node knows them.
+    /// During a rebuild, the partitions that still miss data; `None` until they are known.
     lacking: Option<BTreeSet<Partition>>,
-    /// The modules that count an operation once, however often it is sent.
+    /// Modules that deduplicate retried operations themselves.
     counting_once: BTreeSet<Digest>,
 }
 
 impl Cluster {
-    /// The cluster with the layouts and tables that the membership remembers.
+    /// Builds the view from the membership's layouts and catalog.
     pub fn new(membership: Membership) -> Self {
         let mut cluster = Cluster {
             membership,
@@ -84,7 +81,7 @@ impl Cluster {
         cluster
     }
 
-    /// The ring of the latest layout: where items should lie.
+    /// Returns the ring of the newest layout, or `None` if no layout is known.
     pub fn ring(&self) -> Option<&Arc<Ring>> {
         self.writing.first()
     }
@@ -94,17 +91,17 @@ impl Cluster {
         self.ring().is_none_or(|ring| partition.0 < ring.layout().partitions())
     }
 
-    /// The ring that reads use.
+    /// Returns the ring that reads use, or `None` if no layout is known.
     pub fn reading_ring(&self) -> Option<&Arc<Ring>> {
         self.reading.as_ref()
     }
 
-    /// The rings that writes must reach, of the latest layout first.
+    /// Returns the rings that writes must reach, newest layout first.
     pub fn writing_rings(&self) -> &[Arc<Ring>] {
         &self.writing
     }
 
-    /// The ring, if no change of layout is under way.
+    /// Returns the ring, or `None` if no layout is known or a layout change is in progress.
     pub fn only_ring(&self) -> Option<&Arc<Ring>> {
         match &self.writing[..] {
             [ring] => Some(ring),
@@ -112,22 +109,22 @@ impl Cluster {
         }
     }
 
-    /// The tables that exist, resolved.
+    /// Returns all tables, with their modules resolved.
     pub fn tables(&self) -> &Arc<Tables> {
         &self.tables
     }
 
-    /// The table with this id.
+    /// Returns the table with this id, or `None` if it is unknown or dropped.
     pub fn table(&self, id: TableId) -> Option<&Arc<Table>> {
         self.by_id.get(&id)
     }
 
-    /// Whether the table was deleted. A table that this node does not know yet was not.
+    /// Returns whether the table was dropped. False for a table that this node does not know yet.
     pub fn is_ended(&self, id: TableId) -> bool {
         self.ended.contains(&id)
     }
 
-    /// Whether the item has ended by this time, so that clients do not get it.
+    /// Returns whether the item has expired at `now_us`.
     pub fn has_ended(&self, key: &ItemKey, set: &SiblingSet, now_us: u64) -> bool {
         match self.table(key.table()) {
             Some(table) => table.has_ended(set, now_us),
@@ -135,56 +132,56 @@ impl Cluster {
         }
     }
 
-    /// These modules count an operation once, however often it is sent.
+    /// Registers modules that deduplicate retried operations themselves.
     pub fn count_once(&mut self, modules: Vec<Digest>) {
         self.counting_once.extend(modules);
     }
 
-    /// Whether an operation on this table counts once, whichever nodes carry it out. The table's
-    /// module ensures that on every node.
+    /// Returns whether the table's module deduplicates operations, even if several nodes apply
+    /// them. False unless all members support operation ids.
     pub fn counts_once(&self, table: &Table) -> bool {
         let module = table.module.as_ref();
         module.is_some_and(|module| self.counting_once.contains(&module.digest))
             && self.membership.all_speak(NAMES_SINCE)
     }
 
-    /// How many actors the contexts of this item keep. A table that this node does not know yet is
-    /// taken to have the default.
+    /// Returns the limit on actors in the item's causal context, or the default if its table is
+    /// unknown.
     pub fn max_actors(&self, key: &ItemKey) -> usize {
         self.table(key.table()).map_or(DEFAULT_MAX_ACTORS, |table| table.definition.max_actors)
             as usize
     }
 
-    /// The classes that tables have.
+    /// Returns the distinct replication factors of eventual tables.
     pub fn classes(&self) -> &BTreeSet<Class> {
         &self.classes
     }
 
-    /// The class of an item, by its table.
+    /// Returns the table's replication factor, or `NO_CLASS` if the table is unknown.
     pub fn class_of(&self, table: TableId) -> Class {
         self.table(table).map_or(NO_CLASS, |table| class(table))
     }
 
-    /// Whether this node believes that a peer is up.
+    /// Returns whether the local failure detector considers the peer up.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.membership.is_up(node)
     }
 
-    /// Whether a peer leaves this node's probes unanswered, or is down in this node's opinion.
+    /// Returns whether the peer has unanswered probes or is considered down.
     pub fn is_silent(&self, node: NodeId, now_ms: u64) -> bool {
         self.membership.is_silent(node, now_ms)
     }
 
-    /// Whether this node owns no items of this partition and class in any layout that writes must
-    /// reach.
+    /// Returns whether this node is not a primary of the partition in any active layout, for the
+    /// replication factor `class`.
     pub fn is_stray(&self, partition: Partition, class: Class) -> bool {
         let me = self.membership.me().node;
         let owned = |ring: &Arc<Ring>| owners(ring, partition, class).contains(&me);
         class != NO_CLASS && !self.writing.iter().any(owned)
     }
 
-    /// Whether this node's copy of the partition counts for reads. While its disk is being
-    /// refilled, a missing row may not have been copied yet.
+    /// Returns whether the local replica of the partition may count towards read quorums. False
+    /// while it is being rebuilt, since a missing row may not have been transferred yet.
     pub fn is_filled(&self, partition: Partition) -> bool {
         if !self.has_partition(partition) {
             return false;
@@ -201,7 +198,7 @@ impl Cluster {
         !self.reading.as_ref().is_some_and(owns) || self.lacking.as_ref().is_some_and(has_it)
     }
 
-    /// Whether this node can serve clients, or why not.
+    /// Returns `Ok` if this node can serve clients, and otherwise the reason.
     pub fn readiness(&self, now_ms: u64) -> Result<(), String> {
         self.membership.is_ready(now_ms).map_err(|why| why.to_string())?;
         match self.writing.is_empty() {
@@ -210,15 +207,15 @@ impl Cluster {
         }
     }
 
-    /// Takes over which partitions the refill still lacks.
+    /// Records which partitions the rebuild has not finished.
     pub fn set_lacking(&mut self, lacking: Option<BTreeSet<Partition>>) {
         self.lacking = lacking;
     }
 
-    /// Takes over the membership's layouts.
+    /// Recomputes the read and write rings from the membership's layouts.
     pub fn on_layout_changed(&mut self) {
         let known = std::mem::take(&mut self.writing);
-        // Building a ring takes a while, and most rings exist already.
+        // Reuse existing rings, since building one is expensive.
         let ring_of = |layout: &Layout| {
             let same = |ring: &&Arc<Ring>| **ring.layout() == *layout;
             match known.iter().find(same) {
@@ -232,7 +229,7 @@ impl Cluster {
         self.reading = rings.find(|ring| Some(ring.layout().version()) == reading).cloned();
     }
 
-    /// Takes over the membership's tables.
+    /// Reloads the tables from the catalog, and returns how their replication factors changed.
     pub fn on_catalog_changed(&mut self) -> Reclassed {
         let tables = self.membership.catalog().resolve();
         let by_id: BTreeMap<TableId, Arc<Table>> =
@@ -245,7 +242,7 @@ impl Cluster {
             true if by_id.len() > self.by_id.len() => Reclassed::Grown,
             true => Reclassed::Not,
         };
-        // Strict items have no copies that are joined, and so no class.
+        // Strict tables are replicated by Raft and take no part in anti-entropy.
         let eventual = by_id.values().filter(|table| !table.definition.is_strict());
         self.classes = eventual.map(|table| class(table)).collect();
         self.by_id = by_id;
@@ -255,7 +252,7 @@ impl Cluster {
     }
 }
 
-/// The class of a table's items.
+/// Returns the table's replication factor N, which selects its Merkle trees.
 fn class(table: &Table) -> Class {
     table.definition.n.min(u32::from(Class::MAX)) as Class
 }

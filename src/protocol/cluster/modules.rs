@@ -1,8 +1,8 @@
-//! The modules that this node holds, fetches and forgets.
+//! Tracks the WASM modules on this node, fetches missing ones and evicts unused ones.
 //!
-//! Promises: this node asks for each module that a table or an offer needs until it has it, one
-//! peer at a time. It forgets a module that nothing has needed for [`KEEP_IDLE_MS`], because memory
-//! has room for only so many.
+//! A module that a table or a pending catalog change needs is requested from one peer at a time
+//! until it arrives. To bound memory, a module is evicted after being unused for
+//! [`MODULE_IDLE_TIMEOUT_MS`].
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,61 +14,60 @@ use super::super::id::NodeId;
 use super::super::io::Io;
 use super::super::message::Message;
 
-/// How long a node waits before it asks another one for a module.
+/// Delay before a module fetch is retried.
 const RETRY_MS: u64 = 1_000;
 
-/// How long a module is kept ready that no reconciler has and no peer offers: its reconciler was
-/// deleted, or its upload met no majority. This is longer than any change takes, so that no change
-/// loses its module on the way.
+/// How long an unreferenced module stays loaded, for example after its reconciler was deleted or
+/// its upload missed the quorum. Longer than any catalog change takes, so that no pending change
+/// loses its module.
 pub const KEEP_IDLE_MS: u64 = 600_000;
 
-/// The modules of this node.
+/// The WASM modules that this node has loaded or is fetching.
 #[derive(Default)]
 pub(crate) struct Modules {
     held: BTreeSet<Digest>,
-    /// When this node asked for each module that it lacks.
+    /// When each missing module was last requested.
     asked_ms: BTreeMap<Digest, u64>,
-    /// Those of them that have arrived and are being written to disk.
+    /// Fetched modules that are being written to disk.
     coming: BTreeSet<Digest>,
-    /// The modules that nothing needs, and since when.
+    /// When each unused module became unused.
     idle_since_ms: BTreeMap<Digest, u64>,
 }
 
 impl Modules {
-    /// Whether this node can fold with a module.
+    /// Returns whether the module is ready to run on this node.
     pub fn holds(&self, digest: Digest) -> bool {
         self.held.contains(&digest)
     }
 
-    /// Whether this node can fold with all of these modules.
+    /// Returns whether all of these modules are ready to run on this node.
     pub fn hold_all(&self, digests: &[Digest]) -> bool {
         digests.iter().all(|digest| self.held.contains(digest))
     }
 
-    /// These modules are ready to fold with.
+    /// Marks modules as ready to run.
     pub fn on_held(&mut self, digests: Vec<Digest>) {
         self.coming.retain(|digest| !digests.contains(digest));
         self.held.extend(digests);
     }
 
-    /// A module that arrived could not be written to disk. The node fetches it again.
+    /// Handles a failure to write a fetched module to disk, so that it is fetched again.
     pub fn on_not_kept(&mut self, digest: Digest) {
         self.coming.remove(&digest);
     }
 
-    /// A peer sent a module, or says that it does not have it.
+    /// Saves a module that a peer sent. `bytes` is `None` if the peer does not have it.
     pub fn on_bytes(&mut self, io: &mut Io<'_>, digest: Digest, bytes: Option<Bytes>) {
         let wanted = self.asked_ms.contains_key(&digest);
         if let (Some(bytes), true) = (bytes, wanted)
-            // Writing the module to disk takes a while, so it happens only once.
+            // Ignore duplicate responses while the module is being written to disk.
             && self.coming.insert(digest)
         {
             io.effects.push(Effect::KeepModule { digest, bytes });
         }
     }
 
-    /// Asks for each module that this node lacks: the peer that offers it, or else a random live
-    /// peer.
+    /// Requests each missing module from the peer that offered it, or else from a random live peer.
     pub fn fetch(&mut self, io: &mut Io<'_>, offered: impl Iterator<Item = (NodeId, Digest)>) {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
@@ -106,8 +105,8 @@ impl Modules {
         }
     }
 
-    /// Forgets modules that nothing has needed for long. `wanted` are those that changes under way
-    /// need.
+    /// Evicts modules that have been idle too long. `needed` lists the modules of pending catalog
+    /// changes.
     pub fn forget_idle(&mut self, io: &mut Io<'_>, wanted: impl Iterator<Item = Digest>) {
         let now_ms = io.now.monotonic_ms;
         let mut of_use: BTreeSet<Digest> = wanted.collect();

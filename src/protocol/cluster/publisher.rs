@@ -1,26 +1,23 @@
-//! Publishes changes of tables and reconcilers so that they survive the node that made them.
+//! Replicates catalog changes (tables, reconcilers and access keys) to a majority in two phases.
 //!
-//! An operator's change takes two rounds. First the node *offers* every member the modules that
-//! tables would fold with: a member that lacks one fetches it, and accepts once it holds all of
-//! them durably. When a majority of the latest layout's nodes has accepted (nodes that are down
-//! count in the total), the node makes the change in its own catalog and has the others *adopt* it:
-//! a member accepts once the change, or one that goes before it, is on its disk. When a majority
-//! has accepted again, the operator gets the answer.
+//! 1. The coordinator *offers* the required modules to all members. A member fetches those it is
+//!    missing, and acknowledges once they are durable.
+//! 2. The coordinator applies the change to its own catalog and sends it to all members. A member
+//!    acknowledges once it has persisted the change or one that supersedes it.
 //!
-//! A key alone needs no majority, so that an operator can let a client in while nodes are away: the
-//! key is on this node's disk, and the answer names the members that do not know it.
+//! Each phase needs a majority of the nodes in the newest layout, counting nodes that are down in
+//! the total. A new strict table needs only half (see [`PendingCatalogChange::has_reserved_name`]).
+//! An access key needs only the local disk, so that operators can grant access during an outage;
+//! the response lists the members that do not have it yet.
 //!
-//! Promises: every other change that was accepted is durable on a majority of the layout's nodes,
-//! with both bytes and definition (not always on the same majority: whichever minority is lost, one
-//! copy of each is left, and the node with the one fetches the other; a new strict table needs half of
-//! the nodes, see [`Publication::has_name`]); no table folds with a module
-//! before a majority holds it; a change that met no majority in its first round changed nothing
-//! anywhere. A change that met none in its second round may still take effect, because gossip
-//! spreads it. Not promised: that two changes to one name at the same time both survive; see
-//! `catalog.rs`.
+//! Guarantees: after a majority change succeeds, both its modules and its definition survive the
+//! loss of any minority. They may be on different majorities, in which case nodes fetch the missing
+//! part. No table uses a module before a majority has it. A change that fails in phase 1 has no
+//! effect, while one that fails in phase 2 may still spread by gossip. Of two concurrent changes to
+//! the same name, only one may survive.
 //!
-//! Messages may be lost, repeated and reordered: the node repeats both rounds until they are
-//! answered or the time is over, and a member that does either twice changes nothing.
+//! Messages can be lost, duplicated and reordered. Both phases are idempotent and are retried until
+//! the deadline.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -35,21 +32,22 @@ use super::super::sabotage::{Variant, broken};
 use super::Cluster;
 use super::modules::Modules;
 
-/// How many changes of operators a node has in hand at most. They are few, and each holds a
-/// definition.
+/// Maximum number of concurrent catalog changes per node. They are rare, and each holds a
+/// definition in memory.
 pub const MAX_PUBLICATIONS: usize = 64;
-/// How many offers of peers wait for their modules at most. This node forgets any further offer,
-/// and the peer repeats it.
+/// Maximum number of peers' offers that wait for a module fetch. Further offers are dropped, and
+/// the peer retries.
 pub const MAX_OFFERS: usize = 64;
-/// How many adoptions wait for the disk at most. Further ones are forgotten and repeated, too.
+/// Maximum number of catalog acknowledgements that wait for the disk. Further ones are dropped, and
+/// the peer retries.
 pub const MAX_ADOPTIONS: usize = 256;
-/// How long a round waits for answers before it asks the silent members again.
+/// Delay before resending a phase's message to members that have not acknowledged it.
 pub const REPEAT_MS: u64 = 500;
-/// How long this node remembers an offer that is not repeated: the peer that made it has given up,
-/// or is gone.
+/// Time after which an offer that is not retried is discarded, because its sender has timed out or
+/// failed.
 pub const OFFER_KEEP_MS: u64 = 10 * REPEAT_MS;
 
-/// Why a change was not published.
+/// The reason why a catalog change failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum PublishRefused {
     #[error(transparent)]
@@ -71,42 +69,42 @@ pub enum PublishRefused {
 }
 
 enum Round {
-    /// The other members fetch the modules.
+    /// Phase 1: members fetch the required modules.
     Offering { digests: Vec<Digest> },
-    /// The other members take over the changed part of the catalog.
+    /// Phase 2: members merge and persist the changed catalog entries.
     Adopting {
         excerpt: Box<Catalog>,
-        /// The revision that must be on this node's own disk.
+        /// The catalog revision that must be durable locally.
         revision: u64,
         applied: Applied,
-        /// Until when this node waits for live members that are slower than a majority.
+        /// How long to keep waiting for other live members once a majority has acknowledged.
         patient_until_ms: u64,
     },
 }
 
-/// A change that this node is publishing.
+/// A catalog change that this node is coordinating.
 struct Publication {
     change: CatalogChange,
-    /// Whether it makes a strict table, whose name nobody else can get any more (`node/names.rs`). Half
-    /// of the nodes are enough then, so that one half of a split cluster can make it. The other half
-    /// cannot make an eventual table of that name either, which takes more than half.
+    /// Whether the change creates a strict table, whose name is already reserved. Half of the nodes
+    /// then suffice, so that one side of an even network partition can create it. The other side
+    /// cannot create an eventual table of that name, since that needs a majority.
     has_name: bool,
     round: Round,
-    /// The id of this round's messages.
+    /// The message id of the current phase.
     id: MessageId,
     accepted: BTreeSet<NodeId>,
     deadline_ms: u64,
     repeat_ms: u64,
 }
 
-/// A peer's offer that waits for its modules.
+/// A peer's offer of modules, to be acknowledged once they are fetched.
 struct Offer {
     digests: Vec<Digest>,
     forget_ms: u64,
 }
 
-/// What the publisher works on. Only changes under way alter the catalog; they leave in `gossip`
-/// what gossip has to do about it.
+/// The node state that the catalog publisher may modify. Catalog changes append their gossip
+/// effects to `gossip`.
 pub(crate) struct Office<'a> {
     pub desk: &'a mut Desk,
     pub cluster: &'a mut Cluster,
@@ -132,7 +130,7 @@ impl Office<'_> {
         self.desk.effects.push(published);
     }
 
-    /// Has the present catalog written to disk, if it is neither there nor on its way.
+    /// Persists the current catalog, unless it is already durable or being written.
     fn insist_on_disk(&mut self, durable: u64) {
         let revision = self.cluster.membership.revision();
         let on_its_way = |job: &Job| matches!(job, Job::Persist { revision: r } if *r >= revision);
@@ -142,7 +140,7 @@ impl Office<'_> {
     }
 }
 
-/// The names of the members that have not confirmed this round, and whether each seems to be up.
+/// Returns the name and liveness of each member that has not acknowledged the current phase.
 fn unconfirmed<'a>(
     office: &'a Office<'_>,
     publication: &'a Publication,
@@ -156,31 +154,31 @@ fn unconfirmed<'a>(
     silent.map(|member| (&member.name, membership.is_up(member.node)))
 }
 
-/// The changes that this node makes, and those of other nodes that it confirms.
+/// Coordinates this node's catalog changes and acknowledges those of its peers.
 #[derive(Default)]
 pub(crate) struct Publisher {
     publications: BTreeMap<RequestId, Publication>,
     offers: BTreeMap<(NodeId, MessageId), Offer>,
-    /// For each adoption, the revision that must be on disk before this node answers the peer.
+    /// For each catalog update from a peer, the revision that must be durable before it is
+    /// acknowledged.
     adoptions: BTreeMap<(NodeId, MessageId), u64>,
-    /// The revision that is on disk.
     durable: u64,
 }
 
 impl Publisher {
-    /// How many changes have not been answered yet.
+    /// Returns the number of catalog changes in progress.
     pub fn len(&self) -> usize {
         self.publications.len()
     }
 
-    /// The modules that peers offer, and the peer that offers each.
+    /// Returns each offered module with the peer that offered it.
     pub fn offered(&self) -> impl Iterator<Item = (NodeId, Digest)> {
         self.offers
             .iter()
             .flat_map(|((from, _), offer)| offer.digests.iter().map(|digest| (*from, *digest)))
     }
 
-    /// The modules that changes under way need.
+    /// Returns the modules that local and remote pending changes need.
     pub fn needed(&self) -> impl Iterator<Item = Digest> {
         let own = self.publications.values();
         let own = own.filter_map(|publication| match &publication.round {
@@ -191,7 +189,7 @@ impl Publisher {
         own.flatten().copied().chain(offered)
     }
 
-    /// An operator asks for a change.
+    /// Validates an operator's catalog change and starts its first phase.
     pub fn on_publish(
         &mut self,
         office: &mut Office<'_>,
@@ -229,7 +227,7 @@ impl Publisher {
         self.advance(office, request);
     }
 
-    /// Sends a round's message to every member that has not accepted.
+    /// Sends the current phase's message to every member that has not acknowledged it.
     fn tell_round(&self, office: &mut Office<'_>, request: RequestId) {
         let Some(publication) = self.publications.get(&request) else {
             return;
@@ -251,8 +249,8 @@ impl Publisher {
         }
     }
 
-    /// How many of the latest layout's nodes have done what the round asks, and how many must. This
-    /// node counts once it has done so itself.
+    /// Returns the numbers of received and required acknowledgements from nodes in the newest
+    /// layout. This node counts once it has completed the phase locally.
     fn support(&self, office: &Office<'_>, publication: &Publication) -> (u32, u32) {
         let done_here = match &publication.round {
             Round::Offering { digests } => office.modules.hold_all(digests),
@@ -272,7 +270,7 @@ impl Publisher {
         (nodes.iter().filter(has_done).count() as u32, needed as u32)
     }
 
-    /// Goes on to the next round, or answers the operator, once enough members have accepted.
+    /// Starts the next phase or responds to the operator, if a quorum has acknowledged.
     fn advance(&mut self, office: &mut Office<'_>, request: RequestId) {
         let Some(publication) = self.publications.get(&request) else {
             return;
@@ -297,7 +295,8 @@ impl Publisher {
         }
     }
 
-    /// A majority holds the modules: the catalog changes.
+    /// Applies the change to the local catalog and starts phase 2. Called once a majority has the
+    /// modules.
     fn make_change(&mut self, office: &mut Office<'_>, request: RequestId) {
         let Some(mut publication) = self.publications.remove(&request) else {
             return;
@@ -311,7 +310,7 @@ impl Publisher {
         let needed = membership.all_know(change);
         match needed.and_then(|()| membership.catalog().needs(change)) {
             Err(refused) => return office.published(request, Err(refused.into())),
-            // The catalog changed meanwhile, and other members may lack the module that is needed.
+            // A concurrent catalog change altered the required modules, so repeat phase 1.
             Ok(needed) if needed != *offered => {
                 publication.round = Round::Offering { digests: needed };
             }
@@ -340,7 +339,7 @@ impl Publisher {
         self.advance(office, request);
     }
 
-    /// The membership record is on disk up to this revision.
+    /// Acknowledges the catalog updates that are durable now that `revision` is on disk.
     pub fn on_durable(&mut self, office: &mut Office<'_>, revision: u64) {
         self.durable = self.durable.max(revision);
         let durable = self.durable;
@@ -354,7 +353,7 @@ impl Publisher {
         self.advance_all(office);
     }
 
-    /// Modules have arrived: this node answers the peers that offered them.
+    /// Acknowledges the offers whose modules have all arrived.
     pub fn on_modules_held(&mut self, office: &mut Office<'_>) {
         self.offers.retain(|(from, id), offer| {
             let is_done = office.modules.hold_all(&offer.digests);
@@ -373,7 +372,7 @@ impl Publisher {
         }
     }
 
-    /// A peer offers modules. True when some of them have to be fetched.
+    /// Handles a peer's offer of modules. Returns whether any must be fetched.
     pub fn on_offer(
         &mut self,
         office: &mut Office<'_>,
@@ -393,7 +392,7 @@ impl Publisher {
         true
     }
 
-    /// A peer asks this node to adopt a part of its catalog.
+    /// Merges a peer's catalog update, and acknowledges it once it is durable.
     pub fn on_adopt(
         &mut self,
         office: &mut Office<'_>,
@@ -409,14 +408,13 @@ impl Publisher {
             return office.send(from, Message::Accepted { id });
         }
         if self.adoptions.len() < MAX_ADOPTIONS || self.adoptions.contains_key(&(from, id)) {
-            // The revision of the first request is the right one to wait for: later ones come from
-            // other changes.
+            // On a retry, keep the original revision: later ones come from unrelated changes.
             self.adoptions.entry((from, id)).or_insert(revision);
         }
         office.insist_on_disk(self.durable);
     }
 
-    /// A peer has done what a round asks.
+    /// Records a peer's acknowledgement of the current phase.
     pub fn on_accepted(&mut self, office: &mut Office<'_>, from: NodeId, id: MessageId) {
         let mut publications = self.publications.iter_mut();
         if let Some((&request, publication)) = publications.find(|(_, one)| one.id == id) {
@@ -425,13 +423,13 @@ impl Publisher {
         }
     }
 
-    /// Repeats unanswered rounds, and gives up changes that took too long.
+    /// Retries unacknowledged phases and fails changes that have timed out.
     pub fn tick(&mut self, office: &mut Office<'_>) {
         let now_ms = office.now_ms();
         self.offers.retain(|_, offer| now_ms < offer.forget_ms);
         let requests: Vec<RequestId> = self.publications.keys().copied().collect();
         for request in requests {
-            // The layout may have changed.
+            // Recheck the quorum, since the layout may have changed.
             self.advance(office, request);
             let Some(publication) = self.publications.get_mut(&request) else {
                 continue;

@@ -1,22 +1,22 @@
-//! The membership record: what a restart needs of the cluster, as the store keeps it.
+//! The membership record: the cluster state that a node persists across restarts.
 
 use super::super::effect::StoreRequest;
 use super::super::io::{Io, Job};
 use super::Cluster;
 use crate::format::record;
 
-/// The name of the record under which a store keeps what gossip knows.
+/// The store's metadata key for the membership record.
 pub const MEMBERSHIP_RECORD: &str = "membership";
 
 impl Cluster {
-    /// The bytes of the membership record.
+    /// Serializes the membership record.
     pub fn record(&self) -> Vec<u8> {
         record::write_membership(&self.membership.persisted())
     }
 }
 
 impl Io<'_> {
-    /// Has the store keep the membership record, which is as of this revision.
+    /// Writes the membership record to the store. `revision` is reported back once it is durable.
     pub fn persist(&mut self, revision: u64) {
         let request =
             StoreRequest::PutMeta { name: MEMBERSHIP_RECORD, bytes: self.cluster.record().into() };

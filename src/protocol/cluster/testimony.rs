@@ -1,13 +1,13 @@
-//! What a node tells a starting node: what it knows of that node's name, and whether the cluster
-//! could replace the data that the starting node's directory lacks.
+//! Builds the report that a node sends to a starting peer: its record of the peer's name, and
+//! whether the cluster could rebuild the data missing from the peer's data directory.
 
 use super::super::id::{NodeId, Partition};
 use super::super::membership::admission::Testimony;
 use super::{Cluster, owners};
 
 impl Cluster {
-    /// What this node knows about a name. The shell adds who this node is, and whether it takes
-    /// part.
+    /// Builds the report about the node called `name`. The runtime adds this node's identity and
+    /// whether it is serving.
     pub fn testify(&self, name: &str) -> Testimony {
         let node = NodeId::of(name);
         let membership = &self.membership;
@@ -24,8 +24,8 @@ impl Cluster {
         }
     }
 
-    /// Whether every partition that the node should hold has another owner that is up and filled.
-    /// Without one, the data could not be replaced.
+    /// Returns whether every partition assigned to `node` has another primary that is up and fully
+    /// synced, so that its data can be rebuilt.
     fn could_refill(&self, node: NodeId) -> bool {
         let Some(ring) = self.reading_ring() else {
             return false;

@@ -1,4 +1,4 @@
-//! Requests to the store that several parts make.
+//! Constructors for common store requests.
 
 use super::StoreRequest;
 use crate::id::{ItemKey, NodeId, Partition};
@@ -7,8 +7,8 @@ use crate::replica::Mutation;
 use crate::siblings::SiblingSet;
 
 impl StoreRequest {
-    /// Reads a row, or with `brief` only the hash of its state. `once` is the write for which the
-    /// row is read, if there is one.
+    /// Builds a request to read a row, or only its state hash. If `idempotency` is set, the store
+    /// also looks up that key.
     pub fn read(partition: Partition, key: ItemKey, once: Option<Once>, brief: bool) -> Self {
         match once {
             Some(once) => StoreRequest::Recall { partition, key, once, brief },
@@ -17,7 +17,8 @@ impl StoreRequest {
         }
     }
 
-    /// Joins what another replica holds into a row, and notes hints for these nodes.
+    /// Builds a request to merge another replica's state into a row, and to store a hint for each
+    /// node in `hints`.
     pub fn sync(
         partition: Partition,
         key: ItemKey,

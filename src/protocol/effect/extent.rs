@@ -1,10 +1,10 @@
-//! How large the store's answers are.
+//! Size estimates of store replies.
 
 use super::StoreReply;
 use crate::exchange::bytes_of;
 
 impl StoreReply {
-    /// How many rows or leaves the reply has, and about how many bytes of values.
+    /// Returns the number of rows or leaves in the reply, and their approximate size in bytes.
     pub(crate) fn extent(&self) -> (usize, u64) {
         match self {
             StoreReply::Leaves { leaves, .. } => (leaves.len(), 0),

@@ -1,4 +1,4 @@
-//! What machines ask of a table's module, and what it answers.
+//! Requests to a table's WASM module, and its responses.
 
 use std::sync::Arc;
 
@@ -11,86 +11,85 @@ use crate::editing::Basis;
 use crate::id::ItemKey;
 use crate::siblings::Version;
 
-/// One sibling as a reconciler sees it.
+/// A sibling as it is passed to a reconciler.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuestSibling {
-    /// The dot that the version carries or represents.
+    /// The version's own dot or, for a merge result, the dot of its newest input.
     pub dot: Dot,
     pub version: Version,
 }
 
-/// What a machine asks of the table's module: to fold the siblings, then, for data types, to apply
-/// an operation to the state and to render what is left. Each call runs in a fresh instance.
+/// A call to a table's module: merge the siblings and, for a CRDT, optionally apply an operation
+/// and render the result. Each call runs in a fresh instance.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct GuestRequest {
     pub digest: Digest,
     /// The table's name.
     pub table: Arc<str>,
     pub key: ItemKey,
-    /// Sorted by dot; empty when there is no item yet. A single sibling is the state itself, so the
-    /// module's `fold` is not called.
+    /// The siblings in dot order; empty for a new item. The module's `fold` export is not called
+    /// for a single sibling.
     pub siblings: Vec<GuestSibling>,
     pub operation: Option<Operation>,
-    /// Whether the request only asks if the module accepts the one sibling as a value of its kind.
+    /// Whether to only check that the module accepts the single sibling as a valid value.
     pub check: bool,
-    /// Whether the answer needs the client's view of a data type.
+    /// Whether to render the CRDT state into the value that clients see.
     pub render: bool,
     /// The largest output allowed, in bytes.
     pub max_output_bytes: u64,
-    /// Other versions of the module, the best first, for siblings that this one does not accept.
+    /// Other versions of the module, in order of preference, to try on siblings that this version
+    /// rejects.
     pub others: Arc<[Digest]>,
-    /// Whether the module replaces the table's own for this request. A data type's module then
-    /// accepts only states that it could have left itself.
+    /// Whether this module substitutes for the table's current one. A substitute CRDT module
+    /// accepts only states that it could have produced itself.
     pub is_stand_in: bool,
 }
 
-/// An operation on a data type, and the unused dot under which it happens.
+/// A CRDT operation and its newly minted dot.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Operation {
     pub body: Bytes,
-    /// What its client had seen, if the operation is an edit.
+    /// The client's base version, if the operation is an edit.
     pub basis: Option<Basis>,
     pub dot: Dot,
     pub written_at_us: u64,
-    /// The name that identifies the client's operation, for modules that count a repeated operation
-    /// once.
+    /// An id that is stable across retries, for modules that deduplicate operations.
     pub name: Option<u64>,
 }
 
-/// What a module's work cost.
+/// The resources that a module request consumed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct GuestCost {
-    /// Fuel of all calls, about one unit for each instruction.
+    /// Total WASM fuel; about one unit per instruction.
     pub fuel: u64,
-    /// From the request to the answer, including the wait for a thread, in microseconds.
+    /// Latency including queueing, in microseconds.
     pub time_us: u64,
 }
 
-/// The result of a module's work.
+/// The result of a module request.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum GuestReply {
-    /// The folded or changed value (none: deleted), and its view if asked for.
+    /// The merged or updated value (`None` means deleted), and its rendered view if requested.
     Done { value: Option<Bytes>, view: Option<View> },
-    /// The module says that it cannot decide.
+    /// The module declined to resolve the conflict.
     Unresolved,
-    /// The module refuses the operation, with this reason. `is_wrong`: it says that it would,
-    /// whatever the state is.
+    /// The module rejected the operation. `is_always_invalid` means that it would do so in any
+    /// state.
     BadOperation { why: String, is_wrong: bool },
     /// This node does not have the module yet.
     Missing,
-    /// The module refuses the siblings, because one of them is no value of its kind. That says
-    /// something about the siblings and nothing against the module.
+    /// The module rejected a sibling as an invalid value. This does not count as a module failure.
     Refused(String),
-    /// Trap, fuel, memory, oversized output or a broken contract.
+    /// The module trapped, exceeded a fuel, memory or output limit, or violated its interface.
     Failed(String),
-    /// Too many guests are waiting.
+    /// The queue of module requests is full.
     Overloaded,
-    /// The module was not run, because it has failed too often on this node. The text says how it
-    /// failed.
+    /// The module was not run, because it has failed too often on this node. Holds the failure
+    /// reason.
     Quarantined(String),
 }
 
-/// What a client sees of a data type's state.
+/// The client-facing representation of a CRDT state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct View {
     pub body: Bytes,

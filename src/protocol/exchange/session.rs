@@ -1,8 +1,7 @@
-//! A session: it brings one partition and class in line with one peer, step by step.
+//! An anti-entropy session, which syncs one Merkle tree with one peer.
 //!
-//! Promises: a session wants one thing at a time, and each answer leads to the next; it passes over
-//! answers that make no sense; when it ends complete, both sides hold the join of what they held
-//! when it began.
+//! A session has one action in flight at a time and ignores unexpected responses. When it
+//! completes, both replicas have the join of their initial states.
 
 use std::collections::VecDeque;
 
@@ -16,30 +15,29 @@ use crate::sabotage::{Variant, broken};
 use crate::siblings::{SiblingSet, StateHash};
 use crate::trees::Trees;
 
-/// A replica that has less than this share of the peer's items asks for all of them instead of only
-/// those that differ.
+/// A replica pulls the entire partition if the peer has more than this many times as many items.
 const PULL_SHARE: u64 = 2;
-/// Below this many items, a descent costs no more than a pull.
+/// Below this many items, descending the Merkle tree costs no more than a full pull.
 const PULL_ITEMS: u64 = 64;
 
-/// What a session wants done next; one thing at a time.
+/// The next action that an anti-entropy session needs its caller to perform.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
-    /// Ask the peer.
+    /// Send this request to the peer.
     Ask(Ask),
-    /// Ask this node's store; the answer comes back by `on_leaves` or `on_rows`.
+    /// Submit this request to the local store, and pass the result to `on_leaves` or `on_rows`.
     Store(StoreRequest),
-    /// Sync these rows into this node's store, then call `on_stored`.
+    /// Merge these rows into the local store, then call `on_stored`.
     Apply(Vec<(ItemKey, SiblingSet)>),
-    /// Nothing, until a tick after the end of the rest.
+    /// Wait for the rate limit. A later tick resumes the session.
     Rest,
-    /// The session is over. It is complete if it did all that it promises.
+    /// The session has ended. `complete` is true if it synced all differences.
     End { complete: bool },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Stage {
-    /// The session has not begun, or rests.
+    /// The session has not started, or is waiting for the rate limit.
     Ready(Next),
     Descending {
         level: u32,
@@ -50,12 +48,12 @@ enum Stage {
     Comparing {
         leaves: Vec<(ItemKey, StateHash)>,
     },
-    /// This node stores rows that the peer sent.
+    /// Rows from the peer are being stored locally.
     Storing {
         wanted: Vec<ItemKey>,
         next: Next,
     },
-    /// This node reads rows for the peer; the remaining ones wait.
+    /// The next batch of rows for the peer is being read.
     Reading {
         wanted: Vec<ItemKey>,
     },
@@ -73,38 +71,37 @@ enum Next {
     },
     Descend,
     Compare,
-    /// Give the peer what it wants.
+    /// Push the rows that the peer requested.
     Give {
         wanted: Vec<ItemKey>,
     },
 }
 
-/// The work on one partition and class with one peer.
+/// The state of syncing one Merkle tree with one peer.
 #[derive(Debug)]
 pub struct Session {
-    /// The partition and class, and the peer.
+    /// The peer and the tree being synced.
     pub about: Difference,
     width: u32,
     stage: Stage,
     /// Buckets that differ and have not been compared yet.
     buckets: VecDeque<u32>,
-    /// How many buckets are compared at once: fewer where buckets hold many items.
+    /// Halved whenever the buckets hold too many items for one message.
     batch: usize,
-    /// Whether the session left something out because of its size.
+    /// Whether a size limit caused some differences to be skipped.
     truncated: bool,
     begun_ms: u64,
-    /// When the answer is overdue, or the rest ends.
+    /// When the pending request times out, or the rate limit pause ends.
     due_ms: u64,
-    /// Rows that came from the peer, rows that went to it, and about how many bytes both had.
+    /// Number of rows received from the peer.
     pub received: u64,
     pub given: u64,
     pub bytes: u64,
-    /// Bytes that were moved since the last rest.
     unrested: u64,
 }
 
 impl Session {
-    /// A session with a peer whose tree differs and counts `theirs` items.
+    /// Creates a session with a peer whose tree differs and has `peer_items` items.
     pub fn new(about: Difference, trees: &Trees, theirs: u64, now_ms: u64) -> Self {
         let mine = trees.root(about.partition, about.class).map_or(0, |(_, items)| items);
         let pull = theirs > PULL_ITEMS && mine < theirs / PULL_SHARE;
@@ -125,12 +122,13 @@ impl Session {
         }
     }
 
-    /// When it began.
+    /// Returns the session's start time on the monotonic clock.
     pub fn begun_ms(&self) -> u64 {
         self.begun_ms
     }
 
-    /// Time passed: the session goes on after a rest, or gives up on an overdue answer.
+    /// Resumes a throttled session, or fails one that has timed out. Returns `None` if nothing is
+    /// due.
     pub fn on_tick(&mut self, trees: &Trees, now_ms: u64) -> Option<Action> {
         if now_ms < self.due_ms {
             return None;
@@ -142,19 +140,19 @@ impl Session {
         }
     }
 
-    /// The answer that the session waits for arrives piece by piece, so it waits on.
+    /// Restarts the timeout, because the pending action is still making progress.
     pub fn extend(&mut self, now_ms: u64) {
         self.due_ms = now_ms + ANSWER_TIMEOUT_MS;
     }
 
-    /// The peer could not be reached or refused, or the store failed.
+    /// Ends the session as incomplete after a peer or store failure.
     pub fn fail(&mut self) -> Action {
         self.stage = Stage::Over;
         Action::End { complete: false }
     }
 
     fn go_on(&mut self, next: Next, trees: &Trees, now_ms: u64) -> Action {
-        // The rest is in proportion to what was moved.
+        // Rate limit: pause in proportion to the bytes transferred.
         let pause_ms = self.unrested * 1000 / BYTES_PER_SECOND;
         if pause_ms > 0 {
             self.unrested = 0;
@@ -195,7 +193,7 @@ impl Session {
         for index in nodes {
             match trees.children(self.about.partition, self.about.class, level, index) {
                 Some(children) => branches.push((index, children)),
-                // This node is building its trees anew, so a later session does the work.
+                // The local Merkle trees are being rebuilt. A later session will retry.
                 None => return self.fail(),
             }
         }
@@ -225,7 +223,8 @@ impl Session {
         Action::Store(request)
     }
 
-    /// The store returned this node's leaves in the buckets to compare, of this class only.
+    /// Sends the local leaves of the current buckets to the peer. `leaves` must belong to this tree
+    /// only. Returns `None` if no leaves were expected.
     pub fn on_leaves(&mut self, leaves: Vec<Leaf>, done: bool, now_ms: u64) -> Option<Action> {
         let Stage::Listing { buckets } = &mut self.stage else {
             return None;
@@ -233,14 +232,14 @@ impl Session {
         let buckets = std::mem::take(buckets);
         if !done {
             if buckets.len() > 1 {
-                // The buckets hold more than expected: the session compares fewer at a time.
+                // Too many leaves for one message: retry with half as many buckets.
                 self.batch = (buckets.len() / 2).max(1);
                 for bucket in buckets.into_iter().rev() {
                     self.buckets.push_front(bucket);
                 }
                 return Some(self.compare());
             }
-            // The session does not compare what lies beyond, and ends incomplete.
+            // A single bucket exceeds the limit. Skip the excess, and mark the session incomplete.
             self.truncated = true;
         }
         let leaves: Vec<(ItemKey, StateHash)> =
@@ -256,7 +255,7 @@ impl Session {
         }))
     }
 
-    /// The peer answered.
+    /// Handles the peer's response. Returns `None` if it is unexpected in the current stage.
     pub fn on_answer(&mut self, answer: Answer, trees: &Trees, now_ms: u64) -> Option<Action> {
         let stage = std::mem::replace(&mut self.stage, Stage::Over);
         let action = match (stage, answer) {
@@ -290,7 +289,7 @@ impl Session {
                 self.apply(rows, Vec::new(), next, trees, now_ms)
             }
             (Stage::Giving { wanted }, Answer::Given) => self.give(wanted, trees, now_ms),
-            // An answer that is repeated or late, or that makes no sense.
+            // Ignore duplicate, late and unexpected responses.
             (stage, _) => {
                 self.stage = stage;
                 return None;
@@ -323,7 +322,7 @@ impl Session {
         self.unrested += bytes;
     }
 
-    /// The store has all rows that the session had applied.
+    /// Continues once the received rows are stored. Returns `None` if none were being stored.
     pub fn on_stored(&mut self, trees: &Trees, now_ms: u64) -> Option<Action> {
         match std::mem::replace(&mut self.stage, Stage::Over) {
             Stage::Storing { wanted, next } => {
@@ -355,7 +354,8 @@ impl Session {
         self.go_on(next, trees, now_ms)
     }
 
-    /// The store read the rows that the peer wants, or the first of them.
+    /// Pushes a batch of rows that the store has read for the peer. Returns `None` if no rows were
+    /// expected.
     pub fn on_rows(
         &mut self,
         rows: Vec<(ItemKey, SiblingSet)>,
@@ -368,7 +368,7 @@ impl Session {
         };
         let mut wanted = std::mem::take(wanted);
         match rows.last() {
-            // The rows come in the order in which they were asked for.
+            // The store returns rows in request order.
             Some((last, _)) if !done => {
                 let read = wanted.iter().position(|key| key == last);
                 wanted.drain(..read.map_or(wanted.len(), |place| place + 1));

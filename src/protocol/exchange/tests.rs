@@ -1,5 +1,5 @@
-//! Two replicas and a session between them, with no other part of a node: what the session
-//! transfers, what it costs, and how it ends.
+//! Tests an anti-entropy session between two isolated replicas: the rows transferred, the network
+//! cost and termination.
 
 use std::collections::BTreeMap;
 
@@ -20,12 +20,12 @@ use crate::siblings::Version;
 const PARTITION: Partition = Partition(0);
 const CLASS: Class = 3;
 
-/// What a message takes on the wire: its encoding behind length and checksum.
+/// Returns a message's size on the wire, including the length and checksum header.
 fn frame_bytes(message: &Message) -> usize {
     8 + postcard::to_stdvec(message).expect("it encodes into memory").len()
 }
 
-/// One side: rows and their trees.
+/// One side of a session: in-memory rows and their Merkle trees.
 struct Replica {
     rows: BTreeMap<ItemKey, SiblingSet>,
     trees: Trees,
@@ -73,8 +73,8 @@ impl Replica {
         (leaves, done)
     }
 
-    /// The rows of these keys, in this order and at most `most`: as a store with bounds returns
-    /// them.
+    /// Reads up to `max_rows` rows in the order of `keys`, like a store with a batch limit. Also
+    /// returns whether all rows fit.
     fn read<'a>(
         &self,
         keys: impl Iterator<Item = &'a ItemKey>,
@@ -123,7 +123,7 @@ impl Replica {
     }
 }
 
-/// How a session ended.
+/// The result and cost of an anti-entropy session.
 struct Outcome {
     complete: bool,
     bytes: usize,
@@ -131,7 +131,7 @@ struct Outcome {
     rested_ms: u64,
 }
 
-/// Plays one session to its end, with stores that return `most` rows at a time.
+/// Runs one session to completion, with stores that return `max_rows` rows per read.
 fn play(a: &mut Replica, b: &mut Replica, most: usize) -> Outcome {
     let (_, theirs) = b.trees.root(PARTITION, CLASS).expect("known");
     let mut now_ms = 1_000;
@@ -191,7 +191,7 @@ fn key(number: u32) -> ItemKey {
     ItemKey::new(TableId(1), &number.to_be_bytes(), None)
 }
 
-/// A state with one value, written by this node.
+/// Returns a sibling set with one value of `bytes` bytes, written by `node`.
 fn state(node: u64, counter: u64, bytes: usize) -> SiblingSet {
     let dot = Dot { actor: Actor { node: NodeId(node), epoch: Epoch(9) }, counter };
     let version = Version {
@@ -222,8 +222,8 @@ fn one_difference_costs_a_few_kilobytes_however_many_items_agree() {
         costs.push(outcome.bytes);
     }
     println!("one difference of 900 bytes costs {costs:?} bytes among 1,000 and 20,000 items");
-    // The session lists the keys of one bucket, and with twenty times as many items a bucket is a
-    // little longer.
+    // The cost grows slightly with the item count, because the session lists all keys of one
+    // bucket.
     assert!(costs.iter().all(|bytes| *bytes < 8_000), "{costs:?}");
 }
 
@@ -257,7 +257,7 @@ fn overdue_answers_end_it() {
 }
 
 proptest! {
-    /// Whatever two replicas hold, a few sessions make them alike, and both hold the join.
+    /// Repeated sessions make any two replicas converge to the merge of their states.
     #[test]
     fn sessions_make_both_the_join(
         rows in prop::collection::vec((0u32..60, 0u8..2, 1u64..3, 1u64..4), 0..120),

@@ -1,17 +1,17 @@
-//! Items as nodes hand them to a backup, and take them back from a restore.
+//! The record stream that transfers items between nodes and the backup and restore commands.
 //!
 //! ```text
-//! ┌───────────────┬────────┬───────────────┬──────────────────────────────┐
-//! │ length, LE    │ kind   │ key's length  │ key │ 16 bytes of state, or  │
-//! │ 4 bytes       │ 1 byte │ 2 bytes, LE   │     │ a row as in `row.rs`   │
-//! └───────────────┴────────┴───────────────┴──────────────────────────────┘
+//! ┌───────────────┬────────┬───────────────┬─────┬────────────────────────┐
+//! │ length, LE    │ kind   │ key length    │ key │ 16-byte state hash, or │
+//! │ 4 bytes       │ 1 byte │ 2 bytes, LE   │     │ an encoded row         │
+//! └───────────────┴────────┴───────────────┴─────┴────────────────────────┘
 //! ```
 //!
-//! Pieces without a key have 0 as its length, and a body in postcard's encoding.
+//! Records without a key have key length 0 and a postcard body.
 //!
-//! Promises: the key is that of the item in no table, so that the same item has the same bytes in
-//! every table; the reader of a document learns whether it is complete, because its last piece is
-//! an [`End`](Piece::End); any bytes are read or refused, and never cause a panic.
+//! Guarantees: keys have table id 0, so an item's encoding does not depend on its table. A complete
+//! stream ends with [`TestTransport`](BackupRecord::End), so truncation is detectable. Decoding
+//! never panics.
 
 use std::collections::BTreeSet;
 
@@ -23,42 +23,41 @@ use crate::id::{ItemKey, TableId};
 use crate::replica::Row;
 use crate::siblings::{SiblingSet, StateHash};
 
-/// The media type of such a document.
+/// The media type of a backup stream.
 pub const MEDIA_TYPE: &str = "application/vnd.kinfold.copies";
 
-/// One piece of a document.
+/// One record of a backup stream.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Piece {
-    /// An item that exists, and the hash of its state.
+    /// The key and state hash of an existing item.
     State(ItemKey, StateHash),
-    /// All that a node stores of an item.
+    /// The full replicated state of an item.
     Item(ItemKey, StateHash, SiblingSet),
-    /// The sums of a partition's rows.
+    /// The Merkle bucket hashes of a partition.
     Sums(PartitionSums),
-    /// The backup wants only items in these buckets; the number says how many buckets there are in
-    /// all.
+    /// Sent by the backup to request only some buckets: the total bucket count, and the selected
+    /// indexes.
     Buckets(u32, BTreeSet<u32>),
-    /// The end of the document. With a cursor, the next document begins there.
+    /// Terminates the stream. Holds the cursor of the next page, if there is one.
     End(Option<String>),
 }
 
-/// The sums of a partition's rows, one for each bucket of its Merkle tree (`merkle.rs`). Buckets
-/// without items are left out.
+/// The hashes of the non-empty buckets in a partition's Merkle tree.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PartitionSums {
-    /// The table of the question: its id decides into which buckets its items fall.
+    /// The table being backed up. Its id affects which bucket each item is in.
     pub table: TableId,
     pub partition: u32,
-    /// How many buckets there are.
+    /// Total number of buckets.
     pub width: u32,
-    /// The last eight bytes of each sum, which are as good as random.
+    /// Bucket indexes with the low 8 bytes of their hashes, which are uniformly distributed.
     sums: Vec<(u32, [u8; 8])>,
-    /// Buckets about which the owners do not agree.
+    /// Buckets whose hashes differ between primaries.
     unsure: BTreeSet<u32>,
 }
 
 impl PartitionSums {
-    /// The sums of this partition.
+    /// Truncates a partition's bucket hashes and omits empty buckets.
     pub fn new(table: TableId, partition: u32, sums: Sums) -> Self {
         let width = u32::try_from(sums.sums.len()).unwrap_or(u32::MAX);
         let there = (0..).zip(&sums.sums).filter(|(_, sum)| sum.0 != 0);
@@ -66,17 +65,17 @@ impl PartitionSums {
         PartitionSums { table, partition, width, sums: short.collect(), unsure: sums.unsure }
     }
 
-    /// The sums as bytes for a file.
+    /// Serializes the hashes for a backup file.
     pub fn to_bytes(&self) -> Vec<u8> {
         postcard(self)
     }
 
-    /// What [`to_bytes`](Self::to_bytes) wrote; none for anything else.
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if it is malformed.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         postcard::from_bytes(bytes).ok()
     }
 
-    /// The buckets that may have changed since the earlier sums were made.
+    /// Returns the buckets that may have changed since `earlier` was captured.
     pub fn changed_since(&self, earlier: &PartitionSums) -> BTreeSet<u32> {
         if self.width != earlier.width {
             return (0..self.width).collect();
@@ -89,7 +88,7 @@ impl PartitionSums {
     }
 }
 
-/// Why a document cannot be read.
+/// The reason why a backup stream cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CopyError {
     #[error("it ends in the middle")]
@@ -115,13 +114,13 @@ fn postcard<T: Serialize>(value: &T) -> Vec<u8> {
     postcard::to_stdvec(value).expect("it encodes into memory")
 }
 
-/// The key of the same item in no table.
+/// Returns the key with its table id set to 0.
 pub fn key_of(key: &ItemKey) -> ItemKey {
     let (_, partition_key, sort_key) = key.parts();
     ItemKey::new(TableId(0), &partition_key, sort_key.as_deref())
 }
 
-/// The stored form of an item's siblings, under its key in no table.
+/// Encodes a sibling set in the on-disk row format. `key` must have table id 0.
 pub fn row_bytes(key: &ItemKey, set: SiblingSet, state: StateHash) -> Vec<u8> {
     let row = Row { minted: None, set };
     let mut bytes = Vec::new();
@@ -129,13 +128,13 @@ pub fn row_bytes(key: &ItemKey, set: SiblingSet, state: StateHash) -> Vec<u8> {
     bytes
 }
 
-/// Reads what [`row_bytes`] wrote.
+/// Decodes the output of [`encode_row`].
 pub fn read_row(key: &ItemKey, bytes: &[u8]) -> Result<(SiblingSet, StateHash), Damage> {
     let (row, state) = row::decode_with_state(key, bytes)?;
     Ok((row.set, state))
 }
 
-/// Adds a piece to a document.
+/// Appends a record to a backup stream.
 pub fn write(piece: Piece, document: &mut Vec<u8>) {
     let (kind, key, rest) = match piece {
         Piece::State(key, state) => (STATE, Some(key), state.0.to_vec()),
@@ -158,7 +157,7 @@ pub fn write(piece: Piece, document: &mut Vec<u8>) {
     document.extend_from_slice(&rest);
 }
 
-/// Takes the next piece from the front of a document; none when nothing is left.
+/// Decodes and consumes the next record. Returns `None` at the end of the input.
 pub fn read(document: &mut &[u8]) -> Result<Option<Piece>, CopyError> {
     if document.is_empty() {
         return Ok(None);
@@ -248,7 +247,7 @@ mod tests {
                 back.push(piece);
             }
             prop_assert_eq!(&back, &pieces);
-            // A document that broke off has no end piece, which shows at once or after some pieces.
+            // A truncated stream never yields the final end record.
             let mut rest = &document[..cut.index(document.len())];
             while let Ok(Some(piece)) = read(&mut rest) {
                 prop_assert_ne!(piece, Piece::End(None));

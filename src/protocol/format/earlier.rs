@@ -1,8 +1,8 @@
-//! The form in which releases before 0.3 have some messages.
+//! Wire compatibility with releases before 0.3.
 //!
-//! In those releases each feature has two messages of its own, one for its questions and one for
-//! their answers. This module turns them into [`Message::Ask`] and [`Message::Answer`], and back.
-//! Later questions have no form in those versions.
+//! Those releases have a separate request and response message per feature. This module translates
+//! them to and from [`Message::PeerRequest`] and [`Message::PeerResponse`]. Request types added
+//! later cannot be encoded in those versions.
 
 use postcard::ser_flavors::Flavor;
 use serde::{Deserialize, Serialize};
@@ -13,13 +13,13 @@ use crate::id::TableId;
 use crate::message::{Message, MessageId};
 use crate::questions::{Answer, Question};
 
-/// The first version in which all features share two messages.
+/// The first format version in which all features share one request and one response message.
 const SHARED_SINCE: u32 = 5;
 
-/// The numbers of these messages on the wire. Each of them begins with its id.
+/// The first of the legacy variant tags. On the wire, the message id follows the tag.
 const EXCHANGE: u32 = 12;
 const EXCHANGE_ANSWER: u32 = 13;
-/// The last message that 0.1 knows.
+/// The highest variant tag that release 0.1 can decode.
 const ACCEPTED: u32 = 16;
 const SCAN: u32 = 18;
 const SCAN_ANSWER: u32 = 19;
@@ -27,7 +27,7 @@ const USED: u32 = 20;
 const CHANGES: u32 = 21;
 const CHANGES_ANSWER: u32 = 22;
 
-/// Writes a message in the layout of the format version that the connection speaks.
+/// Encodes a message in the connection's format version.
 pub(super) fn write<F: Flavor>(message: &Message, flavor: F) -> postcard::Result<F::Output> {
     if spoken() >= SHARED_SINCE {
         return postcard::serialize_with_flavor(message, flavor);
@@ -45,7 +45,7 @@ pub(super) fn write<F: Flavor>(message: &Message, flavor: F) -> postcard::Result
         Some((id, Question::Changes(changes::Question::Peek(table)))) => {
             return say(CHANGES, id, &peek(*table), flavor);
         }
-        // Each later message itself says since which version it travels.
+        // Newer messages declare their minimum version through serde attributes.
         _ => {}
     }
     match message {
@@ -76,8 +76,7 @@ fn say<F: Flavor>(
     postcard::serialize_with_flavor(&(kind, id, said), flavor)
 }
 
-/// Reads a message in the layout of the version that the connection speaks. Returns it with the
-/// bytes behind it.
+/// Decodes a message in the connection's format version. Also returns the remaining bytes.
 pub(super) fn read(payload: &[u8]) -> postcard::Result<(Message, &[u8])> {
     if spoken() >= SHARED_SINCE {
         return postcard::take_from_bytes(payload);
@@ -111,7 +110,7 @@ fn hear<'a, T: Deserialize<'a>>(
     Ok((message(id, said), rest))
 }
 
-/// In those versions, a peek is a question for no items.
+/// Builds the pre-0.3 form of a change log poll: a read with limit 0.
 fn peek(table: TableId) -> changes::Ask {
     changes::Ask {
         table,
@@ -136,7 +135,8 @@ mod tests {
         };
         let mut frame = bytes::BytesMut::new();
         encode(&message, 4, &mut frame).expect("0.2 knows it");
-        // No partitions, `From::Now`, a beginning at 0, recent, no items.
+        // Tag, id and table, then: no partitions, start from now, subscribed at 0, within
+        // retention, limit 0.
         assert_eq!(frame[8..], [21, 0x80, 1, 7, 0, 0, 0, 1, 0]);
         assert_eq!(decode_one(&frame, 4), Ok(Some(message)));
     }

@@ -1,6 +1,6 @@
-//! Frames: how a message lies on the wire, and how bytes become messages again.
+//! Framing of peer messages. Does no I/O.
 //!
-//! Nothing here uses a socket. A stream is a sequence of frames, each of them
+//! A stream is a sequence of frames:
 //!
 //! ```text
 //! byte 0        4             8                      8 + length
@@ -10,22 +10,19 @@
 //! └─────────────┴─────────────┴──────────────────────┘
 //! ```
 //!
-//! `length` counts the payload alone, 1..=[`MAX_FRAME_BYTES`]; the checksum covers the payload. The
-//! payload is the number of the variant of [`Message`] as a varint, and then its fields in order,
-//! as postcard 1 lays them out in the format version on which the two sides agreed in their
+//! `length` is the payload size, in 1..=[`MAX_FRAME_BYTES`], and the checksum covers the payload.
+//! The payload is a [`Message`] in postcard 1 (a varint tag, then the fields), in the format
+//! version negotiated in the handshake.
+//!
+//! If the top bit of `length` is set, the 8 bytes are a *timestamp marker* instead. The second word
+//! is the sender's clock in milliseconds when it wrote the following frames, and the rest of the
+//! first word is a check value. Markers are sent only to peers that announced support in the
 //! handshake.
 //!
-//! Where the length has its highest bit set, these eight bytes are a *stamp* and no frame: the
-//! second number is the sender's time in milliseconds when it wrote what follows, and the other
-//! bits of the first number check it. A node sends stamps only to a peer that said in the handshake
-//! that it reads them.
-//!
-//! Promises: any bytes decode to messages, a wish for more bytes, or an error, never to a panic;
-//! every decoded message is well formed (its sibling sets obey their invariants); memory grows with
-//! the bytes that arrived, never with a length that was only claimed. A whole frame that holds no
-//! message of this release costs only itself: the stream goes on behind it
-//! ([`FrameError::ends_stream`]). After a wrong length or checksum the stream ends, because it is
-//! unknown where the next frame begins.
+//! Guarantees: decoding never panics, and every decoded message is well formed. Memory grows with
+//! the bytes received, not with the declared length. An intact frame with an undecodable message is
+//! skipped. A bad length or checksum ends the stream, since the next frame boundary is unknown
+//! ([`FrameError::ends_stream`]).
 
 use bytes::{Buf, BytesMut};
 use postcard::ser_flavors::Flavor;
@@ -34,72 +31,69 @@ use super::well_formed::is_well_formed;
 use super::{TooNew, earlier};
 use crate::message::{Message, MessageId, ReadAnswer};
 
-/// The largest payload, in bytes. Sixty-four values of the default limit (1 MiB) fit, and so does
-/// every set that a table with a reconciler is likely to hold. A hundred full siblings do not fit;
-/// but both sides hold a whole frame in memory, and a frame that takes a second to send delays
-/// every other message on its connection.
+/// Maximum payload size. Fits 64 values at the default 1 MiB limit, which covers any likely sibling
+/// set in a table with a reconciler. It does not fit 100 full siblings, but both sides buffer
+/// entire frames, and a huge frame causes head-of-line blocking.
 pub const MAX_FRAME_BYTES: usize = 64 << 20;
 
-/// The length and the checksum, in bytes.
+/// Size of the frame header: length and checksum.
 pub const HEADER_BYTES: usize = 8;
 
-/// Set in the first number of a stamp.
+/// Set in the length word to indicate a timestamp marker instead of a frame.
 const STAMP: u32 = 1 << 31;
-/// Distinguishes a stamp from any other eight bytes.
+/// Mixed into a timestamp marker's check value to distinguish it from corrupt data.
 const STAMP_MARK: u32 = u32::from_be_bytes(*b"kinf");
 
-/// How much room a decoder makes before each read, in bytes: many small frames
-/// per system call, and the most that an idle connection costs.
+/// Buffer space reserved before each read. Allows many small frames per system call, and bounds the
+/// memory of an idle connection.
 const READ_STEP_BYTES: usize = 64 << 10;
 
-/// A decoder that grew beyond this many bytes for a large frame gives the memory
-/// back when it is empty again.
+/// A decoder releases a buffer larger than this once it is empty.
 const KEEP_BYTES: usize = 1 << 20;
 
-/// Why bytes are no frames, or why a message does not fit into a frame.
+/// An error in encoding or decoding a frame.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum FrameError {
-    /// The message is larger than a frame may be. Nothing was written.
+    /// The message exceeds the maximum frame size. Nothing was written.
     #[error("the message is larger than {MAX_FRAME_BYTES} bytes, the most that a frame holds")]
     TooLarge,
-    /// The header claims a length that no frame has.
+    /// The length in the header is out of range.
     #[error("a frame claims a payload of {claimed} bytes; 1 to {MAX_FRAME_BYTES} are allowed")]
     BadLength { claimed: u32 },
-    /// The payload differs from what the peer sent.
+    /// The payload does not match its checksum.
     #[error("a frame's checksum is {found:08x} where its header says {claimed:08x}")]
     BadChecksum { claimed: u32, found: u32 },
-    /// The peer's version cannot express the message. Nothing was written.
+    /// The peer's format version cannot represent the message. Nothing was written.
     #[error("the message cannot be said to this peer: {0}")]
     TooNew(#[from] TooNew),
-    /// The checksum is right, but the payload is no message: the peer runs a newer release than it
-    /// agreed to speak like, or has a bug.
+    /// The checksum matches, but the payload does not decode. The peer uses a newer format than it
+    /// negotiated, or has a bug.
     #[error(
         "a peer sent a message that this release cannot read (kind {kind}: {error}); if the peer \
          is of a newer release, upgrade this node"
     )]
     NotAMessage {
-        /// The number of the variant.
+        /// The message's variant tag.
         kind: u32,
         /// The message's id, if the payload begins with one.
         id: Option<MessageId>,
         error: postcard::Error,
     },
-    /// The payload decodes, but breaks an invariant of its types.
+    /// The payload decodes, but violates an invariant.
     #[error("a frame holds a message whose {0} is malformed")]
     Malformed(&'static str),
 }
 
 impl FrameError {
-    /// Whether nothing can be read behind the frame.
+    /// Returns whether frame boundaries are lost, so that the connection must be closed.
     pub fn ends_stream(&self) -> bool {
         matches!(self, Self::BadLength { .. } | Self::BadChecksum { .. })
     }
 }
 
-/// Appends to a buffer, up to a bound.
+/// A postcard output that appends to a buffer up to a size limit.
 struct Appender<'a> {
     buffer: &'a mut BytesMut,
-    /// The length that the buffer may reach.
     end: usize,
 }
 
@@ -123,7 +117,7 @@ impl Flavor for Appender<'_> {
     }
 }
 
-/// Counts what would be appended.
+/// A postcard output that only counts bytes.
 struct Counter(usize);
 
 impl Flavor for Counter {
@@ -144,15 +138,15 @@ impl Flavor for Counter {
     }
 }
 
-/// How long the message's frame is, including its header, even if frames may not be that long. This
-/// goes through the message but not through its values.
+/// Returns the exact frame size including the header, even if it exceeds the limit. Does not copy
+/// values.
 fn frame_bytes(message: &Message) -> usize {
     postcard::serialize_with_flavor(message, Counter(HEADER_BYTES))
         .expect("messages hold nothing that postcard cannot encode")
 }
 
-/// An upper estimate of the length of the message's frame, which a queue counts for it. It does not
-/// go through the messages that client requests send.
+/// Returns an upper bound on the frame size, for send queue accounting. Avoids serializing hot-path
+/// messages.
 pub fn room_for(message: &Message) -> usize {
     let room = match message {
         Message::Read { key, .. } => MAX_SMALL_FRAME_BYTES + key.as_bytes().len(),
@@ -168,19 +162,17 @@ pub fn room_for(message: &Message) -> usize {
         | Message::ProbeAnswer { .. } => MAX_SMALL_FRAME_BYTES,
         other => return frame_bytes(other),
     };
-    // A message that might not fit is measured, because it must not be refused because of an
-    // estimate.
+    // Measure exactly near the limit, so that no message is rejected because of an overestimate.
     if room > MAX_FRAME_BYTES {
         return frame_bytes(message);
     }
     room
 }
 
-/// The largest frame of a message of numbers only: at most five of ten bytes, and a hash.
+/// Upper bound on a frame without keys or values: five 10-byte varints and a hash.
 const MAX_SMALL_FRAME_BYTES: usize = HEADER_BYTES + 5 * 10 + 16;
 
-/// Appends the message's frame in this format version to the buffer, or leaves the
-/// buffer as it was.
+/// Appends the message's frame in the given format version. Leaves the buffer unchanged on error.
 pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<(), FrameError> {
     let start = buffer.len();
     let payload_start = start + HEADER_BYTES;
@@ -211,55 +203,55 @@ pub fn encode(message: &Message, version: u32, buffer: &mut BytesMut) -> Result<
     Ok(())
 }
 
-/// Appends a stamp: the sender writes what follows at this time of its own.
+/// Appends a timestamp marker with the send time of the following frames.
 pub fn stamp(sent_ms: u32, buffer: &mut BytesMut) {
     let stamp = u64::from(stamp_head(sent_ms)) << 32 | u64::from(sent_ms);
     buffer.extend_from_slice(&stamp.to_be_bytes());
 }
 
-/// The first number of a stamp with this time. A change of any single bit in the two numbers shows.
+/// Returns the first word of a timestamp marker. It detects any single-bit error in the marker.
 fn stamp_head(sent_ms: u32) -> u32 {
     STAMP | sent_ms ^ sent_ms >> 31 ^ STAMP_MARK
 }
 
-/// Cuts a stream of bytes into messages.
+/// An incremental decoder that splits a byte stream into messages.
 pub struct Decoder {
     buffer: BytesMut,
     version: u32,
-    /// The time in the last stamp, until the connection takes it.
+    /// The time in the latest timestamp marker, until it is taken.
     sent_ms: Option<u32>,
 }
 
 impl Decoder {
-    /// A decoder at the beginning of a stream of this format version.
+    /// Creates a decoder for a stream in the given format version.
     pub fn new(version: u32) -> Self {
         Decoder { buffer: BytesMut::new(), version, sent_ms: None }
     }
 
-    /// The sender's time when it wrote what arrived since the last stamp. Each stamp is returned
-    /// once.
+    /// Takes the sender's time from the latest timestamp marker. Returns `None` if there was none
+    /// since the last call.
     pub fn take_sent_ms(&mut self) -> Option<u32> {
         self.sent_ms.take()
     }
 
-    /// The buffer to which the connection appends the bytes that it read, with room for one read.
+    /// Returns the receive buffer, with space reserved for one read.
     pub fn buffer(&mut self) -> &mut BytesMut {
         if self.buffer.is_empty() && self.buffer.capacity() > KEEP_BYTES {
             self.buffer = BytesMut::new();
         }
-        // Beyond this step, the buffer grows only with bytes that have arrived.
+        // Reserve a fixed amount, never the untrusted length from a frame header.
         self.buffer.reserve(READ_STEP_BYTES);
         &mut self.buffer
     }
 
-    /// Whether the stream may end here, because the decoder holds no part of a frame.
+    /// Returns whether no partial frame is buffered, so that the stream can end cleanly.
     pub fn is_between_frames(&self) -> bool {
         self.buffer.is_empty()
     }
 
-    /// The next message; none when more bytes are needed. After an error that [ends the
-    /// stream](FrameError::ends_stream) the decoder is of no more use. Any other error concerns one
-    /// frame, which the decoder passes over.
+    /// Decodes the next message, or returns `None` if more bytes are needed. After an error that
+    /// [ends the stream](FrameError::ends_stream), the decoder is unusable. Other errors skip one
+    /// frame.
     pub fn next_message(&mut self) -> Result<Option<Message>, FrameError> {
         while let Some((claimed, checksum)) = self.header() {
             if claimed & STAMP != 0 && claimed == stamp_head(checksum) {
@@ -285,15 +277,15 @@ impl Decoder {
         Ok(None)
     }
 
-    /// The length and the checksum that the next frame claims, or the two numbers of a stamp; none
-    /// when more bytes are needed.
+    /// Returns the two words of the next frame header or timestamp marker, or `None` if more bytes
+    /// are needed.
     fn header(&self) -> Option<(u32, u32)> {
         let header = u64::from_be_bytes(*self.buffer.first_chunk::<HEADER_BYTES>()?);
         Some(((header >> 32) as u32, header as u32))
     }
 }
 
-/// Decodes bytes that are one frame of this format version and nothing else.
+/// Decodes a single frame. Returns `None` if it is incomplete.
 pub fn decode_one(frame: &[u8], version: u32) -> Result<Option<Message>, FrameError> {
     let mut decoder = Decoder::new(version);
     decoder.buffer.extend_from_slice(frame);
@@ -304,7 +296,7 @@ fn decode_payload(payload: &[u8], version: u32) -> Result<Message, FrameError> {
     let read = super::in_version(version, || earlier::read(payload));
     let read = read.unwrap_or(Err(postcard::Error::DeserializeBadEncoding));
     let (message, rest) = read.map_err(|error| {
-        // Every message of a later release begins with its id.
+        // Messages added by later releases start with their id, so it can still be extracted.
         let start = postcard::take_from_bytes::<(u32, MessageId)>(payload).ok();
         FrameError::NotAMessage {
             kind: start.map_or(u32::MAX, |((kind, _), _)| kind),

@@ -1,4 +1,4 @@
-//! What is stored and sent, by version: see [`kinfold_causality::format`].
+//! Versioned storage and wire formats; see [`kinfold_causality::format`].
 
 pub mod copies;
 mod earlier;

@@ -1,8 +1,8 @@
-//! Compares every layout with bytes of the releases that had it.
+//! Golden tests that compare all encodings with the bytes that earlier releases produced.
 //!
-//! Kinfold 0.1 itself wrote `pinned/3.txt`; each later file comes from the release that introduced
-//! its version. Each line is a sample with its bytes in hex, or a name or hash that nodes compute
-//! and must agree on.
+//! Release 0.1 wrote `pinned/3.txt`, and each later file comes from the release that introduced its
+//! version. Each line has a sample in hex, or an id or hash that all nodes must compute
+//! identically.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -19,8 +19,8 @@ use crate::dot::Epoch;
 use crate::id::{ItemKey, NodeId, Position, TableId};
 use crate::replica::{Draft, Minting, Row, plan_fold, plan_write};
 
-/// With this variable, the test writes the file of the latest version anew: for a layout that no
-/// release has yet.
+/// Environment variable that regenerates the newest golden file. Use it only for an unreleased
+/// format version.
 const PIN: &str = "KINFOLD_PIN";
 
 fn hex(bytes: &[u8]) -> String {
@@ -82,7 +82,7 @@ fn expiring() -> Row {
     Row { set: samples::expiring(), minted: None }
 }
 
-/// The samples in this version, line by line.
+/// Returns the name and encoding of every sample in this format version.
 fn lines(version: u32) -> Vec<(String, String)> {
     let mut lines = Vec::new();
     let mut messages: Vec<_> = (0..).zip(samples::one_of_each()).collect();
@@ -146,8 +146,8 @@ fn lines(version: u32) -> Vec<(String, String)> {
     lines
 }
 
-/// The first two words of a line, which distinguish it from all others. The name of a message is
-/// for people and may change.
+/// Returns the first two words of a sample's name, which identify it. The message name that follows
+/// is informational and may change.
 fn place(name: &str) -> String {
     let words: Vec<&str> = name.split(' ').take(2).collect();
     words.join(" ")
@@ -171,7 +171,7 @@ fn pinned(version: u32) -> BTreeMap<String, String> {
     text.lines().map(line).collect()
 }
 
-/// Which versions have a file. A rehearsal of the next release adds none.
+/// Returns the format versions that have a golden file. The `next-release` feature adds none.
 fn versions() -> std::ops::RangeInclusive<u32> {
     FIRST..=if cfg!(feature = "next-release") { NEWEST - 1 } else { NEWEST }
 }

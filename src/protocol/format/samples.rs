@@ -1,4 +1,4 @@
-//! Messages for tests: one of every kind, with every field in use. No server code uses them.
+//! Sample messages for tests: one of each kind, with every field set. The server does not use them.
 
 mod exchanges;
 mod expiries;
@@ -63,7 +63,7 @@ fn set(value: &[u8]) -> SiblingSet {
     SiblingSet::delta(&context(), dot(9), version)
 }
 
-/// A write of this value.
+/// Returns a replica write message with this value.
 pub fn write(value: &[u8]) -> Message {
     Message::Write {
         id: MessageId(u64::MAX),
@@ -74,7 +74,7 @@ pub fn write(value: &[u8]) -> Message {
     }
 }
 
-/// A module of so many bytes.
+/// Returns a module transfer message of the given size.
 pub fn module(size_bytes: usize) -> Message {
     Message::Module {
         digest: Digest::of(b"module"),
@@ -82,7 +82,7 @@ pub fn module(size_bytes: usize) -> Message {
     }
 }
 
-/// A probe with this id, to tell many messages apart.
+/// Returns a probe message. The id lets tests distinguish messages.
 pub fn probe(id: u64) -> Message {
     Message::Probe { id: MessageId(id) }
 }
@@ -138,7 +138,6 @@ fn summary() -> Summary {
     }
 }
 
-/// A member with this status.
 fn member(name: &str, status: Status) -> Member {
     Member {
         node: NodeId::of(name),
@@ -159,7 +158,7 @@ fn member(name: &str, status: Status) -> Member {
     }
 }
 
-/// The layout of a cluster that was just founded.
+/// Returns the layout of a newly bootstrapped cluster.
 fn layout() -> Layout {
     let founder = Candidate { node: NodeId::of("a"), weight_milli: 1000, zone: Arc::from("z1") };
     Layout::founding(4, 3, founder)
@@ -178,7 +177,7 @@ fn module_info(text: &str, kind: ModuleKind, lawfulness: Lawfulness) -> ModuleIn
     }
 }
 
-/// Tables and reconcilers of every kind, with every setting in use.
+/// Returns a catalog with each kind of table and reconciler, using every setting.
 pub fn catalog() -> Catalog {
     let mut catalog = Catalog::default();
     let mut at_us = 1_000_000;
@@ -230,7 +229,7 @@ pub fn catalog() -> Catalog {
     catalog
 }
 
-/// Keys, one of them revoked. Format versions before 4 have none.
+/// Returns a catalog with two access keys, one of them revoked. Requires format version 4.
 pub fn keys() -> Catalog {
     let mut catalog = Catalog::default();
     let by = || Stamp { at_us: 1, by: "a".into() };
@@ -255,7 +254,7 @@ pub fn keys() -> Catalog {
     catalog
 }
 
-/// What a node remembers over a restart.
+/// Returns a sample of the membership state that a node persists.
 pub fn persisted() -> Persisted {
     let statuses =
         [("a", Status::Up), ("b", Status::Joining), ("c", Status::Leaving), ("d", Status::Removed)];
@@ -269,7 +268,7 @@ pub fn persisted() -> Persisted {
     }
 }
 
-/// Every reason for which something may be refused.
+/// Returns one of each rejection that release 0.1 supports.
 fn refusals() -> Vec<Refusal> {
     vec![
         Refusal::NoSuchTable,
@@ -287,7 +286,7 @@ fn refusals() -> Vec<Refusal> {
     ]
 }
 
-/// Explained reads, with all that replicas may answer and modules may do.
+/// Returns explain responses that cover each merge outcome and each replica result without a state.
 fn explanations() -> Vec<Response> {
     let outcomes = [
         FoldOutcome::Done,
@@ -311,7 +310,7 @@ fn explanations() -> Vec<Response> {
     outcomes.into_iter().map(explained).collect()
 }
 
-/// One message of every kind, and of every kind of question and answer.
+/// Returns one message of each kind, including each peer request and response.
 pub fn one_of_each() -> Vec<Message> {
     let id = MessageId(128);
     let mut all = vec![

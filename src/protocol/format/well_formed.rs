@@ -1,13 +1,13 @@
-//! Checks messages that decode, but that no sound node could have made: checksums protect against
-//! the network, this protects against the sender.
+//! Validates decoded messages. Checksums catch corruption in transit, while these checks catch a
+//! faulty sender.
 
 use crate::message::{Ask, Message, ReadAnswer, Response};
 
-/// The longest timeout that a forwarded request may have, in milliseconds. It is far above what clients
-/// can ask for, and adding it to the time cannot overflow.
+/// Maximum timeout of a forwarded request, in milliseconds. Far above the client limit, but small
+/// enough that deadlines cannot overflow.
 const MAX_TIMEOUT_MS: u64 = u32::MAX as u64;
 
-/// Whether a message obeys the invariants that the machines rely on.
+/// Returns whether a message satisfies the invariants that the state machines rely on.
 pub(super) fn is_well_formed(message: &Message) -> bool {
     match message {
         Message::ReadAnswer { answer: Ok(ReadAnswer::State(set)), .. }
@@ -41,7 +41,7 @@ pub(super) fn is_well_formed(message: &Message) -> bool {
     }
 }
 
-/// The same for a response to a client.
+/// Returns whether the contexts and sibling sets in a forwarded response are valid.
 fn is_fit_to_tell(response: &Response) -> bool {
     match response {
         Response::Value(value) => value.context.is_well_formed(),
@@ -49,8 +49,8 @@ fn is_fit_to_tell(response: &Response) -> bool {
         Response::Absent { context } => context.as_ref().is_none_or(|c| c.is_well_formed()),
         Response::Written { context } => context.is_well_formed(),
         Response::Refused(_) => true,
-        // Only a coordinator makes this response, for a read, and reads are not forwarded. No node
-        // makes one within another.
+        // Reads are not forwarded, so peers do not normally send explanations, and never nested
+        // ones.
         Response::Explained(explanation) => {
             !matches!(explanation.told, Response::Explained(_))
                 && is_fit_to_tell(&explanation.told)

@@ -1,4 +1,5 @@
-//! What the groups derive from the writes of a table, by what the catalog says of it.
+//! Translates a table's catalog entry into the secondary indexes and history that its Raft groups
+//! maintain.
 
 use std::sync::Arc;
 
@@ -7,7 +8,7 @@ use super::super::strict::derived::history::History;
 use super::super::strict::derived::index::Index;
 use super::super::strict::derived::{Derivation, Shelf};
 
-/// All of it; none if the table has never had a history or an index.
+/// Returns the table's index and history configuration, or `None` if it has never had either.
 pub fn all(table: &Table) -> Option<Derivation> {
     let births = table.births.as_ref()?;
     let names = births.indexes.keys();
@@ -19,7 +20,7 @@ pub fn all(table: &Table) -> Option<Derivation> {
     })
 }
 
-/// The table's history, if it keeps one.
+/// Returns the table's history configuration, or `None` if history is disabled.
 pub fn history(table: &Table) -> Option<History> {
     let born = table.births.as_ref()?.history;
     Some(History {
@@ -28,7 +29,7 @@ pub fn history(table: &Table) -> Option<History> {
     })
 }
 
-/// The table's index of this name, if there is one.
+/// Returns the configuration of the named index, or `None` if it does not exist.
 pub fn index(table: &Table, name: &str) -> Option<Index> {
     let (name, definition) = table.definition.indexes.0.get_key_value(name)?;
     let born = *table.births.as_ref()?.indexes.get(name)?;

@@ -1,7 +1,7 @@
-//! Items of strict tables in the form of eventual ones.
+//! Converts between strict table items and the sibling sets of eventual tables.
 //!
-//! Lists, backups, readers of changes and dry runs know one form of an item. For them a strict item
-//! is one version, whose dot has the item's version for its counter.
+//! Scans, backups, change feeds and dry runs handle only sibling sets. They see a strict item as a
+//! single sibling whose dot counter is the item version.
 
 use super::super::context::Context;
 use super::super::dot::{Actor, Dot, Epoch};
@@ -12,7 +12,7 @@ use super::super::message::ValueResponse;
 use super::super::siblings::{self, SiblingSet};
 use super::super::strict::request::{Item, Version};
 
-/// The writer of all strict items.
+/// The synthetic actor in the dots of strict items.
 pub const ACTOR: Actor = Actor { node: NodeId::NOBODY, epoch: Epoch(0) };
 
 fn dot(Version(counter): Version) -> Dot {
@@ -20,7 +20,7 @@ fn dot(Version(counter): Version) -> Dot {
     Dot { actor, counter }
 }
 
-/// The context of an item with this version, or of one that is not there.
+/// Encodes an item version as a causal context. `None` gives an empty context.
 pub fn context(version: Option<Version>) -> Context {
     let mut context = Context::new();
     if let Some(version) = version {
@@ -29,13 +29,14 @@ pub fn context(version: Option<Version>) -> Context {
     context
 }
 
-/// The version that is in a context of a strict item; none if it was not there.
+/// Extracts the item version from a strict item's context, or `None` if the item was absent.
 pub fn version(context: &Context) -> Option<Version> {
     let version = Some(context.highest(ACTOR));
     version.filter(|version| *version > 0).map(Version)
 }
 
-/// What is stored of an item: the state of a data type, or else the value.
+/// Converts a strict item to a sibling set that holds its module state or, if it has none, its
+/// value.
 pub fn set(item: &Item) -> SiblingSet {
     let (value, content_type) = match &item.state {
         Some(state) => (state.clone(), STATE_TYPE.into()),
@@ -47,16 +48,16 @@ pub fn set(item: &Item) -> SiblingSet {
     SiblingSet::delta(&Context::new(), dot(item.version), stored)
 }
 
-/// The item that [`set`] was made of, with the state of a data type as its value; none if this is no
-/// strict item.
+/// Reverses [`to_sibling_set`], returning any module state as the value. Returns `None` if the set
+/// is not a strict item.
 pub fn item(set: &SiblingSet) -> Option<Item> {
     let item = copied(set)?;
     let (dot, _) = set.siblings().next()?;
     (dot.actor == ACTOR).then(|| Item { version: Version(dot.counter), ..item })
 }
 
-/// What a strict table makes of an eventual item with one version, which has no version of a strict
-/// one; none if it has several, or was deleted.
+/// Converts an eventual item to a strict item with no version assigned. Returns `None` if it has
+/// several siblings or is deleted.
 pub fn copied(set: &SiblingSet) -> Option<Item> {
     let (_, stored) = set.siblings().next().filter(|_| set.len() == 1)?;
     Some(Item {
@@ -69,7 +70,7 @@ pub fn copied(set: &SiblingSet) -> Option<Item> {
     })
 }
 
-/// What a read of the item answers.
+/// Builds the read response for a strict item.
 pub fn value(item: Item) -> ValueResponse {
     ValueResponse {
         context: context(Some(item.version)),

@@ -1,5 +1,4 @@
-//! Operations on items of strict tables: the node that leads an item's group has its own sandbox
-//! carry them out.
+//! Runs operations on strict table items in the Raft leader's WASM sandbox.
 
 use std::sync::Arc;
 
@@ -13,7 +12,8 @@ use super::super::strict::judge::Made;
 use super::super::strict::request::Refusal;
 use super::forms::ACTOR;
 
-/// Has the table's data type carry out an operation; none if its answer comes later.
+/// Submits an operation to the table's module. Returns an immediate failure, or `None` if the
+/// result will arrive later.
 pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
     let failed = |why: &str| Some(Made::Failed(Refusal::NotReady(why.to_owned())));
     let Some(table) = io.cluster.table(run.key.table()).cloned() else {
@@ -38,7 +38,7 @@ pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
             body: run.operation,
             dot: dot(counter),
             written_at_us,
-            // The group itself recognises an operation that is sent again.
+            // The Raft group deduplicates retries, so the module needs no operation id.
             name: None,
         }),
         check: false,
@@ -51,7 +51,7 @@ pub fn run(io: &mut Io<'_>, job: u64, run: Run) -> Option<Made> {
     None
 }
 
-/// What came of it.
+/// Converts a module's response into the operation result for the Raft group.
 pub fn made(reply: GuestReply) -> Made {
     let failed = |why: &str| Made::Failed(Refusal::Failed(why.to_owned()));
     match reply {

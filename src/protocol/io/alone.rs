@@ -1,4 +1,4 @@
-//! What a part gets when a test runs it without the other parts.
+//! A fixture for testing one component of the node in isolation.
 
 use super::{Desk, Errand, Io};
 use crate::catalog::TableDefinition;
@@ -9,14 +9,14 @@ use crate::io::Job;
 use crate::membership::{Identity, Membership, Pace};
 use crate::time::Now;
 
-/// A desk, and a cluster that has not been founded yet.
+/// The state and cluster view of a node whose cluster is not bootstrapped yet.
 pub(crate) struct Alone {
     pub desk: Desk,
     pub cluster: Cluster,
 }
 
 impl Alone {
-    /// The desk and cluster of a node `a` at the beginning of time, with a table `t`.
+    /// Creates node `a` at time zero, with one table `t`.
     pub fn new() -> Self {
         let identity = Identity {
             name: "a".into(),
@@ -48,14 +48,14 @@ impl Alone {
         Io::new(&mut self.desk, &self.cluster)
     }
 
-    /// Time passes, and no client sends requests.
+    /// Advances the clocks without any client load.
     pub fn wait(&mut self, ms: u64) {
         self.desk.now.monotonic_ms += ms;
         self.desk.now.wall_us += ms * 1_000;
         self.desk.budget.on_tick();
     }
 
-    /// Clients send requests for a second without a pause.
+    /// Simulates one second of continuous client requests.
     pub fn press(&mut self) {
         for _ in 0..100 {
             self.desk.budget.on_request();
@@ -63,7 +63,7 @@ impl Alone {
         }
     }
 
-    /// What the store was asked since the last call.
+    /// Returns the store requests submitted since the last call.
     pub fn stored(&mut self) -> Vec<(Job, StoreRequest)> {
         let mut asked = Vec::new();
         for effect in std::mem::take(&mut self.desk.effects) {
@@ -74,7 +74,7 @@ impl Alone {
         asked
     }
 
-    /// The errands that the part gave since the last call.
+    /// Returns the internal events queued since the last call.
     pub fn errands(&mut self) -> Vec<Errand> {
         std::iter::from_fn(|| self.desk.next_errand()).collect()
     }

@@ -1,5 +1,4 @@
-//! Tables that check their values: before a value is stored, the table's module is asked whether it
-//! accepts it.
+//! Validates written values through the table's module, for tables with `check_values`.
 
 use super::super::effect::GuestRequest;
 use super::super::io::{Io, Job};
@@ -8,9 +7,9 @@ use super::super::replica::{Row, plan_write};
 use super::{Items, SlotId, Stage};
 
 impl Items {
-    /// Asks the table's module whether it accepts the value of a PUT, if the table wants that. If
-    /// the module cannot answer, the value is stored: a fault of the module must not keep a client
-    /// from writing.
+    /// Submits a PUT's value to the table's module for validation. Returns false if no validation
+    /// is needed. If the module fails, the value is stored anyway, so that a faulty module cannot
+    /// block writes.
     pub(super) fn checks_value(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let Some(slot) = self.slots.get_mut(&id) else {
             return false;

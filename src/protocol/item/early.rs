@@ -1,23 +1,21 @@
-//! Requests that arrive before this node has heard from its cluster again.
+//! Defers client requests while the node confirms its cluster membership.
 //!
-//! A machine that stood still for a second, or a process that has just started, does not know
-//! whether it is still a member, so it asks a peer before it serves. That takes milliseconds, and
-//! clients wait for it instead of being refused. Requests of peers are refused, because the peers
-//! can ask other nodes.
+//! After a start or a pause of a second or more, a node checks with a peer that it is still a
+//! member before it serves. That takes milliseconds, so client requests wait. Peer requests are
+//! rejected, since peers can retry elsewhere.
 //!
-//! Promises: requests go on in the order in which they came; none waits for longer than
-//! [`MAX_WAIT_MS`], and the wait counts towards the request's own time; the limits on requests in
-//! hand include these.
+//! Guarantees: deferred requests resume in arrival order within [`MAX_DEFER_MS`]. They count
+//! towards the in-flight limits, and the wait counts towards their timeout.
 
 use std::collections::VecDeque;
 
 use super::{Io, ItemRequest, Items, Origin, RequestId};
 
-/// How long a request waits at most, in milliseconds: some rounds of gossip. After that, another
-/// node serves the client better.
+/// Maximum time that a request is deferred: a few gossip rounds. After that, the client should try
+/// another node.
 const MAX_WAIT_MS: u64 = 1_000;
 
-/// A request that waits.
+/// A client request that waits until the node has confirmed its membership.
 pub(super) struct Early {
     request: RequestId,
     item: ItemRequest,
@@ -29,7 +27,7 @@ impl Early {
         !self.item.ask.is_read()
     }
 
-    /// How many bytes it counts for while it waits.
+    /// Returns the payload size that counts towards the in-flight limit.
     pub(super) fn bytes(&self) -> usize {
         self.item.ask.size_bytes()
     }
@@ -44,7 +42,7 @@ impl Early {
 }
 
 impl Items {
-    /// A client sent a request to this node.
+    /// Starts a client request, or defers it while the node catches up with the cluster.
     pub fn on_client(&mut self, io: &mut Io<'_>, request: RequestId, item: ItemRequest) {
         let now_ms = io.now.monotonic_ms;
         let waits = !io.draining
@@ -57,7 +55,7 @@ impl Items {
         self.early.push_back(Early { request, item, came_ms: now_ms });
     }
 
-    /// Goes on with the requests that need not wait any more.
+    /// Resumes deferred requests once the node has caught up or their wait has timed out.
     pub fn on_early(&mut self, io: &mut Io<'_>) {
         if self.early.is_empty() {
             return;

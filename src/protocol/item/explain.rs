@@ -1,11 +1,10 @@
-//! Reads that report how their answer came about.
+//! Explain requests: reads that report how their response was computed.
 //!
-//! An explained read is an ordinary read with a notebook: the coordinator asks every replica for
-//! its whole state instead of a hash, and notes what each replica answered and what the module did.
-//! Promises: the explanation shows the response that a plain read at that moment would have given,
-//! and which replicas it came from; an explained read changes nothing that a plain read would not
-//! (read repair works as usual). Not promised: the answers of replicas that the read did not need;
-//! `r=all` waits for them.
+//! The coordinator performs a normal quorum read, but fetches full states instead of hashes, and
+//! records each replica's response and the module's outcome.
+//!
+//! The response and side effects, including read repair, are those of a normal read. Replicas that
+//! respond after the quorum is met are not included; use `r=all` to wait for them.
 
 use super::super::effect::{GuestCost, GuestReply};
 use super::super::id::NodeId;
@@ -16,7 +15,7 @@ use super::super::message::{
 use super::super::siblings::SiblingSet;
 use super::{Items, Slot, SlotId};
 
-/// What the coordinator notes during the read.
+/// The replica responses and merge result recorded for an explain request.
 #[derive(Debug, Default)]
 pub(super) struct Notebook {
     witnesses: Vec<(NodeId, Saw)>,
@@ -24,7 +23,7 @@ pub(super) struct Notebook {
     fold: Option<FoldReport>,
 }
 
-/// How a module's work ended.
+/// Classifies a module's response for the explanation.
 fn outcome(reply: &GuestReply) -> FoldOutcome {
     match reply {
         GuestReply::Done { value: Some(_), .. } => FoldOutcome::Done,
@@ -40,12 +39,12 @@ fn outcome(reply: &GuestReply) -> FoldOutcome {
 }
 
 impl Slot {
-    /// Whether a replica may answer with a hash.
+    /// Returns whether replicas may respond with only a hash. False for explain requests.
     pub(super) fn takes_hashes(&self) -> bool {
         self.notebook.is_none()
     }
 
-    /// The coordinator asks a replica.
+    /// Records that a replica was queried.
     pub(super) fn note_asked(&mut self, node: NodeId) {
         if let Some(notebook) = &mut self.notebook
             && notebook.witnesses.iter().all(|(known, _)| *known != node)
@@ -75,14 +74,14 @@ impl Slot {
         });
     }
 
-    /// R replicas' states were joined to this.
+    /// Records the joined state of the read quorum.
     pub(super) fn note_read(&mut self, set: &SiblingSet) {
         if let Some(notebook) = &mut self.notebook {
             notebook.set = set.clone();
         }
     }
 
-    /// The module is done.
+    /// Records the outcome and cost of the module call.
     pub(super) fn note_fold(&mut self, reply: &GuestReply, cost: GuestCost) {
         if let Some(notebook) = &mut self.notebook {
             let outcome = outcome(reply);
@@ -104,7 +103,7 @@ impl Items {
         }
     }
 
-    /// The response, with its explanation if the client asked for one.
+    /// Wraps the response in an explanation if the client requested one.
     pub(super) fn explained(&mut self, io: &mut Io<'_>, id: SlotId, told: Response) -> Response {
         let ring = io.cluster.reading_ring();
         let Some(slot) = self.slots.get_mut(&id) else {

@@ -1,11 +1,12 @@
-//! Has reconcilers fold siblings: those that a client reads ([`show`](super::show)), and those that
-//! a write would leave.
+//! Merges siblings through the table's module, for reads ([`rendering`](super::rendering)) and for
+//! writes that exceed the sibling threshold.
 //!
-//! Modules do not run in the store's writer: the node reads the row, the module works, and the
-//! store swaps in the result only if the item is still what was read. Changes of one item that need
-//! a module take turns on this node, so only another coordinator's write can come between.
-//! Promises: a fold changes what is stored only where a write asks for it; a module that fails
-//! harms only the request that it worked for.
+//! Modules run outside the store's writer, with optimistic concurrency control: read the row, call
+//! the module, then compare-and-swap. A per-item lock serializes such updates on this node, so
+//! conflicts come only from other coordinators.
+//!
+//! Guarantees: only a write stores a merge result, and a module failure affects only its own
+//! request.
 
 use std::sync::Arc;
 
@@ -19,17 +20,16 @@ use super::super::siblings::{SiblingSet, StateHash};
 use super::show::{Shown, folded, folded_expiry, folded_type, guest_request, guest_siblings, show};
 use super::{Items, Slot, SlotId, Stage};
 
-/// How often the node tries a fold or an operation again because its item changed meanwhile. After
-/// that it stores the write unfolded, or the operation as a sibling of the other changes. Such
-/// changes come from other coordinators only.
+/// Maximum compare-and-swap attempts for a merge or an operation that conflicts with other
+/// coordinators. After that, the write or the operation's result is stored as a sibling.
 const MAX_FOLD_ATTEMPTS: u32 = 8;
-/// After how many attempts an operation gives up. Each failed attempt means that another change
-/// succeeded, and the client's time usually ends first.
+/// Maximum attempts before an operation is rejected. Each conflict means that another write
+/// succeeded, and the request usually times out first.
 const MAX_OPERATION_ATTEMPTS: u32 = 256;
 
 impl Items {
-    /// Shows a client what was read, as it is or folded by the table's module. `hash` is the hash
-    /// of its state.
+    /// Responds with the result of a read, first merging its siblings through the module if needed.
+    /// `hash` is the state hash of `set`.
     pub(super) fn show(&mut self, io: &mut Io<'_>, id: SlotId, set: SiblingSet, hash: StateHash) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -45,7 +45,8 @@ impl Items {
         }
     }
 
-    /// A write would leave more siblings than the table wants, so its module folds them first.
+    /// Merges a write with the existing siblings, because it would exceed the table's sibling
+    /// threshold.
     pub(super) fn fold_write(&mut self, io: &mut Io<'_>, id: SlotId, base: Row) {
         if !self.is_awaited(io, id) || !self.take_item(io, id) {
             return;
@@ -61,7 +62,8 @@ impl Items {
             return self.store_unfolded(io, id);
         };
         if draft.once.is_some_and(|once| once.recall(base.set.context()) != Recall::New) {
-            // A peer has sent the same write meanwhile, and the store will say so.
+            // The idempotency key has since arrived from a peer. Let the store detect the
+            // duplicate.
             return self.store_unfolded(io, id);
         }
         let (planned, written) = plan_write(base.clone(), &draft, &minting);
@@ -71,8 +73,8 @@ impl Items {
         io.run_guest(Job::SlotGuest(id), request);
     }
 
-    /// Stores the write as one more sibling: the client's write matters more than the number of
-    /// siblings.
+    /// Stores the write as another sibling. Write availability takes priority over the sibling
+    /// threshold.
     pub(super) fn store_unfolded(&mut self, io: &mut Io<'_>, id: SlotId) {
         if let Some(slot) = self.slots.get_mut(&id) {
             slot.unfolded = true;
@@ -80,7 +82,7 @@ impl Items {
         }
     }
 
-    /// A module has worked for a request.
+    /// Continues a request with the result of its module call.
     pub fn on_guest(&mut self, io: &mut Io<'_>, id: SlotId, reply: GuestReply, cost: GuestCost) {
         if matches!(
             reply,
@@ -130,7 +132,7 @@ impl Items {
         }
     }
 
-    /// Asks the store to replace the row that the module saw with this one.
+    /// Replaces the stored row with `row`, provided that it still equals `base`.
     pub(super) fn swap(&mut self, io: &mut Io<'_>, id: SlotId, base: Row, row: Row, stage: Stage) {
         if !self.is_awaited(io, id) {
             return;
@@ -138,9 +140,9 @@ impl Items {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
         };
-        // Peers that write the same item without a pause would make an operation begin again for
-        // ever. It supersedes only what it saw, so its last attempt may stand beside what came
-        // meanwhile: the next fold joins them.
+        // Continuous writes from peers could starve an operation. After enough conflicts, join its
+        // result with the current row instead. It supersedes only what it saw, and a later merge
+        // combines the siblings.
         let is_operation = matches!(stage, Stage::SwappingOperation { .. });
         let mutation = if is_operation && slot.attempts + 1 >= MAX_FOLD_ATTEMPTS {
             Mutation::Join {
@@ -161,8 +163,7 @@ impl Items {
         io.store(Job::SlotStore(id), request);
     }
 
-    /// The item changed while the module worked: the request begins again with the item's present
-    /// row.
+    /// Retries a merge or an operation after its compare-and-swap failed. `row` is the current row.
     pub(super) fn on_conflict(&mut self, io: &mut Io<'_>, id: SlotId, row: Row, stage: &Stage) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -176,8 +177,7 @@ impl Items {
                 self.refuse(io, id, Refusal::Overloaded);
             }
             _ => {
-                // What replicas held when they were asked is in the row, or the operation reads it
-                // again with its own quorum.
+                // Restart the operation from its quorum read.
                 slot.get = None;
                 self.start_operation(io, id);
             }
@@ -186,18 +186,18 @@ impl Items {
 }
 
 impl Slot {
-    /// Waits for the store or a module.
+    /// Enters a stage that waits for the store or a module.
     pub(super) fn work(&mut self, stage: Stage) {
         self.stage = stage;
         self.working = true;
     }
 
-    /// Has the table's module fold these siblings.
+    /// Builds the module request to merge these siblings.
     pub(super) fn guest_request(&self, module: &ModuleInfo, set: &SiblingSet) -> GuestRequest {
         guest_request(&self.table, &self.item.key, module, set)
     }
 
-    /// The response for the client of an operation.
+    /// Builds an operation's response from the rendered CRDT state.
     pub(super) fn view_response(&self, set: &SiblingSet, view: View) -> Response {
         Response::Value(ValueResponse {
             value: view.body,

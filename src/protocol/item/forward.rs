@@ -1,9 +1,8 @@
-//! Forwards requests: a write, a delete or an operation is coordinated by a node that holds its
-//! item.
+//! Forwards writes, deletes and operations to a coordinator that is a replica of the item.
 //!
-//! Promises: a request is forwarded to a second node only if the first one certainly did nothing; a
-//! forward that the network repeats is carried out once; a forward that arrives after its client's
-//! time is not carried out.
+//! Guarantees: a request that is not idempotent is retried on another node only if the first
+//! definitely did not apply it. Duplicated forwards are applied once, and forwards that arrive
+//! after the client's deadline are not applied.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,21 +13,19 @@ use super::super::message::{Ask, ItemRequest, Message, MessageId, Refusal, Respo
 use super::super::sabotage::{Variant, broken};
 use super::{Items, Origin, Slot, SlotId, Stage};
 
-/// How many forwarded requests this node remembers, so that it carries out only once what the
-/// network repeats. Repetitions come within milliseconds, and this number covers at least a second.
+/// Number of forwarded request ids kept to detect network duplicates. Duplicates arrive within
+/// milliseconds, and this covers at least a second.
 const MAX_FORWARDS_REMEMBERED: usize = 65_536;
 
-/// How long this node forwards nothing to a node that refused a request as not ready: a stopping
-/// node is gone by then, and a starting one is ready.
+/// How long to avoid forwarding to a node that reported it was not ready. By then it has finished
+/// stopping or starting.
 const PASS_OVER_MS: u64 = 1_000;
 
-/// How long a node may be silent about a forwarded write before this node asks another one, too.
-/// This applies to writes with a key, which count once. The time is longer than the asked node
-/// waits for its own replicas before stand-ins take over.
+/// Delay before a forwarded idempotent write is hedged to another coordinator. Longer than the
+/// coordinator's own delay for hedging to fallbacks.
 const FORWARD_HEDGE_MS: u64 = 500;
 
-/// The forwarded requests that this node took, and the nodes to which it forwards nothing for a
-/// while.
+/// The ids of recently received forwards, and the backoff for nodes that rejected one.
 #[derive(Default)]
 pub(super) struct Forwards {
     taken: BTreeSet<(NodeId, MessageId)>,
@@ -37,8 +34,8 @@ pub(super) struct Forwards {
 }
 
 impl Forwards {
-    /// Whether a forwarded request arrives for the first time. If it were carried out twice, it
-    /// would be two writes.
+    /// Records a forwarded request's id. Returns false for a duplicate, which must not be applied
+    /// again.
     fn is_first(&mut self, from: NodeId, id: MessageId) -> bool {
         if !self.taken.insert((from, id)) && !broken(Variant::ForwardTwice) {
             return false;
@@ -54,7 +51,7 @@ impl Forwards {
 }
 
 impl Items {
-    /// A node forwards a client's request to this one.
+    /// Handles a client request that a peer forwarded.
     pub fn on_forwarded(
         &mut self,
         io: &mut Io<'_>,
@@ -67,18 +64,17 @@ impl Items {
         }
     }
 
-    /// Whether this node coordinates the write; forwards it if not.
+    /// Returns true if this node coordinates the write. Otherwise forwards or rejects it.
     pub(super) fn coordinates(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let Some(slot) = self.slots.get(&id) else {
             return false;
         };
-        // The sender of a forwarded request chose this node. Passing it on again could go round in
-        // circles.
+        // Never forward a request twice, to avoid loops.
         if matches!(slot.origin, Origin::Peer { .. }) {
             return true;
         }
-        // Dots are minted by nodes that hold the item: a node that is still being filled would mint
-        // beside siblings that it does not have.
+        // Use the read ring: a node that is still receiving its data would mint dots without
+        // knowing the existing siblings.
         let Some(ring) = io.cluster.reading_ring() else {
             return false;
         };
@@ -87,8 +83,8 @@ impl Items {
         let usable = if slot.item.strict { &preference[..n] } else { preference };
         let reachable: Vec<NodeId> =
             usable.iter().copied().filter(|&node| io.cluster.is_up(node)).take(n).collect();
-        // All attempts of one operation go to one node, where the second waits for the first. This
-        // is not needed if the module recognises operations by name.
+        // Route all attempts of an operation to one node, which serializes and deduplicates them.
+        // Not needed if the module deduplicates.
         let meets = slot.item.once.is_some()
             && match slot.item.ask {
                 Ask::Operate { .. } => !io.cluster.counts_once(&slot.table),
@@ -124,7 +120,7 @@ impl Items {
         false
     }
 
-    /// Asks another node to carry out a request.
+    /// Forwards a request to `node`.
     fn forward(&mut self, io: &mut Io<'_>, id: SlotId, node: NodeId) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -134,14 +130,15 @@ impl Items {
         slot.forwarded_ms = io.now.monotonic_ms;
         slot.stage = Stage::Forwarded;
         let mut item = Box::new(slot.item.clone());
-        // The other node gives up before this one does, so that its reasons arrive in time.
+        // Give the coordinator a shorter timeout, so that its error arrives before the local
+        // deadline.
         let left_ms = slot.deadline_ms.saturating_sub(io.now.monotonic_ms);
         item.timeout_ms = (left_ms * 9 / 10).max(1);
         let forward = |id| Message::Forward { id, item };
         self.ask(io, node, Asked::Forward(id), id, forward);
     }
 
-    /// Whether the request counts as one write even if several nodes carry it out.
+    /// Returns whether the request is deduplicated even if several coordinators apply it.
     fn is_one_anywhere(&self, io: &Io<'_>, id: SlotId) -> bool {
         self.slots.get(&id).is_some_and(|slot| {
             slot.item.once.is_some()
@@ -153,8 +150,8 @@ impl Items {
         })
     }
 
-    /// The node that got a forwarded write is silent. If the write counts once on any nodes, this
-    /// asks another owner, too, and sets the time to check again.
+    /// Hedges a slow forwarded write to another coordinator, if it is idempotent, and schedules the
+    /// next hedge.
     pub(super) fn hedge_forward(&mut self, io: &mut Io<'_>, id: SlotId) {
         if !self.is_one_anywhere(io, id) {
             return;
@@ -183,7 +180,7 @@ impl Items {
         }
     }
 
-    /// The node that a request was forwarded to has answered.
+    /// Handles the coordinator's response to a forwarded request.
     pub fn on_forward_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -194,7 +191,7 @@ impl Items {
     ) {
         let is_full = matches!(response, Response::Refused(Refusal::Storage(StoreError::Full)));
         if is_full || matches!(response, Response::Refused(Refusal::NotReady(_))) {
-            // The node did nothing and says so, so this one tries another.
+            // The coordinator did not apply the request, so try another.
             if let Some(slot) = self.slots.get_mut(&slot) {
                 slot.met_full_disk |= is_full;
             }
@@ -207,7 +204,7 @@ impl Items {
             (self.slots.get_mut(&slot), &response)
             && !state.awaited.is_empty()
         {
-            // Another node still works on the request, and may reach more replicas.
+            // Wait for the other hedged attempt, which may still reach a quorum.
             state.may_be_done |= may_be_stored;
             return;
         }
@@ -215,8 +212,8 @@ impl Items {
         self.retire(io, slot);
     }
 
-    /// The forwarded request will not be answered. `undelivered`: the other node certainly did
-    /// nothing.
+    /// Retries or fails a forwarded request that will get no response. `undelivered` means that it
+    /// was definitely not applied.
     pub fn on_forward_lost(
         &mut self,
         io: &mut Io<'_>,
@@ -232,7 +229,7 @@ impl Items {
         state.may_be_done |= !undelivered;
         let is_at_it = !matches!(state.stage, Stage::Forwarded) || !state.awaited.is_empty();
         if is_one && !state.answered && is_at_it {
-            // Another node carries it out, or this one does.
+            // Another attempt is still in progress, locally or on a peer.
             return;
         }
         let retries = undelivered || is_one || broken(Variant::ForwardRetriedBlindly);
@@ -240,7 +237,7 @@ impl Items {
             state.stage = Stage::Open;
             self.begin(io, slot);
         } else {
-            // The node may have carried it out: doing it again elsewhere would make a second write.
+            // The write may have been applied, so a retry could duplicate it.
             let unmet = Refusal::unmet(state.item.w, 0, true);
             self.refuse(io, slot, unmet);
         }
@@ -248,7 +245,8 @@ impl Items {
 }
 
 impl Slot {
-    /// One node's failure must not pass for "nothing is stored" while another one may have the write.
+    /// Turns a node-specific failure into "may be stored" if another coordinator may have applied
+    /// the write.
     pub(super) fn after_forwards(&self, response: Response) -> Response {
         let is_awaited = matches!(self.stage, Stage::Forwarded) && !self.awaited.is_empty();
         match response {
@@ -260,7 +258,7 @@ impl Slot {
                     | Refusal::Storage(_)
                     | Refusal::ReconcileFailed(_)
                     | Refusal::Quarantined(_) => Refusal::unmet(self.item.w, 0, true),
-                    // Every node refuses these.
+                    // Other rejections are the same on every node.
                     refusal => refusal,
                 })
             }

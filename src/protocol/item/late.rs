@@ -1,17 +1,15 @@
-//! Requests whose clients have given up.
+//! Enforces client deadlines on writes.
 //!
-//! A write gets its dot and its time when a store takes it. If that happened after its client was
-//! told that it had failed, the write would count as newer than what clients have written since,
-//! and replace it. So the client's remaining time travels with the request: each node subtracts the
-//! time that the request waited and travelled ([`Message::spend`]), and begins nothing when none is
-//! left. A node that stood still does not know which clients gave up meanwhile, and ends all writes
-//! that it had not begun to store.
+//! A write gets its timestamp when it is submitted to the store. If that happened after the client
+//! had seen a failure, it could overwrite writes made since. Requests therefore carry their
+//! remaining timeout. Each node subtracts queueing and transit time ([`Message::deduct_elapsed`]),
+//! and starts nothing once it reaches zero. After a process pause, a node rejects all writes that
+//! it has not yet submitted, since their clients may have timed out.
 //!
-//! Promises: no write goes to a store after its client's time, by the clock of the coordinator. A
-//! store may carry out later what it got before; such a write has the time at which the store got
-//! it.
+//! Guarantees: no write is submitted to a store after its deadline, by the coordinator's clock. A
+//! write submitted in time may commit later, but keeps its timestamp.
 //!
-//! [`Message::spend`]: super::super::message::Message::spend
+//! [`Message::deduct_elapsed`]: super::super::message::Message::deduct_elapsed
 
 use std::collections::VecDeque;
 
@@ -21,14 +19,14 @@ use super::super::sabotage::{Variant, broken};
 use super::early::Early;
 use super::{Items, Slot, SlotId, Stage};
 
-/// The refusal of a request that arrived after its client's time.
+/// Returns the rejection for a request that arrived after its deadline.
 pub(super) fn came_late() -> Refusal {
     Refusal::NotReady(
         "the request came after its client's time was over, and nothing was done".into(),
     )
 }
 
-/// The refusal of a request that this node had not carried out when it stood still.
+/// Returns the rejection for a write that was waiting when the process was paused.
 fn stood_still() -> Refusal {
     let why =
         "it stood still for a while, and has done nothing of what it was asked before; ask again";
@@ -36,7 +34,7 @@ fn stood_still() -> Refusal {
 }
 
 impl Slot {
-    /// Whether a store, here or at another node, may have the write already.
+    /// Returns whether a local or remote store may already have the write.
     fn may_be_stored(&self) -> bool {
         self.delta.is_some()
             || matches!(
@@ -51,7 +49,7 @@ impl Slot {
 }
 
 impl Items {
-    /// Whether the client still waits for this write. If not, the write ends here.
+    /// Returns whether the client is still waiting. If not, fails and removes the request.
     pub(super) fn is_awaited(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let Some(slot) = self.slots.get(&id) else {
             return false;
@@ -68,7 +66,7 @@ impl Items {
         false
     }
 
-    /// The node stood still: writes that it has not begun to store end.
+    /// Rejects all writes that have not been submitted to a store, after a process pause.
     pub fn on_standstill(&mut self, io: &mut Io<'_>) {
         if broken(Variant::StandstillUnnoticed) {
             return;

@@ -1,14 +1,13 @@
-//! Client requests: each is carried from its first step to its last.
+//! Coordinates single-item requests on eventual tables.
 //!
-//! The node that receives a read coordinates it ([`read`]). One of the first N reachable nodes of
-//! the item's preference list coordinates a write, a delete or an operation, so that dots are
-//! minted by nodes that hold the item; any other node forwards the request to one of them
-//! ([`forward`]). [`write`] brings a write to its replicas, [`fold`] has modules work for a
-//! request, [`operate`] changes data types, and [`explain`] reports how an answer came about.
+//! A read is coordinated by the node that receives it ([`read`]). A write, delete or operation is
+//! coordinated by one of the first N reachable nodes in the preference list, so that only replicas
+//! mint dots; other nodes [`forward`] it. [`write`] replicates writes, [`merge`] merges siblings
+//! through modules, [`operations`] applies CRDT operations, and [`explain`] traces reads.
 //!
-//! Promises: each request gets one answer; a write that was stored on any node goes on to its
-//! replicas whatever its client was told; a hint names every replica that did not acknowledge it.
-//! The node holds no item's data between requests: rows live in the store.
+//! Guarantees: each request gets exactly one response. A write that was stored anywhere is
+//! replicated regardless of that response, and every replica that does not acknowledge it gets a
+//! hint. No item data is cached between requests.
 
 mod checking;
 mod early;
@@ -44,25 +43,25 @@ use super::put::Put;
 use super::replica::{Minting, Row, Written};
 use super::siblings::SiblingSet;
 
-/// How many requests a node has in hand at most; it refuses more at once. With some kilobytes and a
-/// value each, this bounds memory rather than throughput.
+/// Maximum in-flight requests per node; more are rejected immediately. Each takes a few kilobytes
+/// plus its value, so this bounds memory, not throughput.
 pub const MAX_REQUESTS: usize = 8_192;
-/// How many bytes of values and operations the requests in hand hold at most. The node refuses more
-/// at once, but an idle node takes a request of any size. It holds a write until the last replica
-/// has answered or was replaced, so a slow replica can make it hold this much.
+/// Maximum total payload of in-flight requests; more are rejected, except that an idle node accepts
+/// any size. A write is retained until every replica has responded or been replaced by a fallback,
+/// so one slow replica can exhaust this limit.
 pub const MAX_REQUEST_BYTES: usize = 256 << 20;
-/// How long a replica of a read may take before the coordinator asks another one. Dynamo's p99.9
-/// was ten times its mean; this store's is a few milliseconds.
+/// Delay before a read is hedged to another replica. Dynamo's p99.9 latency was ten times its mean,
+/// and kinfold's is a few milliseconds.
 const READ_HEDGE_MS: u64 = 50;
-/// How long a replica of a write may take before a stand-in gets the write, too: longer, because
-/// the replica waits for a disk.
+/// Delay before a write is hedged to a fallback. Longer than for reads, because replicas wait for
+/// the disk.
 const WRITE_HEDGE_MS: u64 = 200;
-/// How long work goes on for a write after its client was told that the time is over.
+/// How long a write's replication continues after the client's request has timed out.
 const GRACE_MS: u64 = 10_000;
-/// The format version since which nodes know the keys of writes.
+/// The first format version that supports idempotency keys.
 const KEYS_SINCE: u32 = 4;
 
-/// The id of a request that this node has in hand.
+/// The id of a request that this node is coordinating or forwarding.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SlotId(u64);
 
@@ -72,7 +71,7 @@ impl From<SlotId> for u64 {
     }
 }
 
-/// Where the answer goes.
+/// The client or forwarding peer that receives a request's response.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Origin {
     Client(RequestId),
@@ -85,45 +84,45 @@ impl Origin {
     }
 }
 
-/// What a request waits for, besides replicas.
+/// The processing stage of an item request.
 #[derive(Debug)]
 enum Stage {
-    /// The request waits only for replicas, or for nothing.
+    /// The request waits only for replicas, if for anything.
     Open,
-    /// Another node carries it out.
+    /// The request was forwarded to another coordinator.
     Forwarded,
-    /// Other requests on the item have their turns first.
+    /// The request is queued behind others on the same item.
     Queued,
-    /// The module folds or renders what was read.
+    /// The module is merging or rendering the result of a read.
     FoldingRead { set: SiblingSet },
-    /// Other owners say whether they know the write that is to be folded.
+    /// Other primaries are being queried for the write's idempotency key, before a merge.
     AskingForKey,
-    /// The module says whether it accepts the value.
+    /// The module is validating the value.
     Checking,
-    /// The store mints a dot and writes.
+    /// The local store is minting a dot and applying the write.
     Storing,
-    /// The module folds what the write would leave.
+    /// The module is merging the write with the existing siblings.
     FoldingWrite { base: Row, planned: Row, written: Written, minting: Minting },
-    /// The store swaps in the folded row.
+    /// The store is replacing the row with the merge result by compare-and-swap.
     Swapping { written: Written, row: Row },
-    /// The store reads the row that an operation is for.
+    /// The store is reading the row that an operation applies to.
     LoadingRow { read: SiblingSet },
-    /// The module applies the operation.
+    /// The module is applying the operation.
     Applying {
         base: Row,
         planned: Row,
         event: (Dot, u64),
-        /// When the item ends after the operation.
+        /// The item's expiry after the operation.
         expires: Option<Expiry>,
     },
-    /// The store joins this with its row: what other owners know of an operation that the client
-    /// repeats, or what a backup holds of the item.
+    /// The store is merging `set` into the local row: a restored item, or the quorum's state for a
+    /// retried operation.
     Remembering { set: SiblingSet },
-    /// The store swaps in the row that the operation made.
+    /// The store is replacing the row with the operation's result by compare-and-swap.
     SwappingOperation { row: Row, response: Response },
 }
 
-/// One request in hand.
+/// The state of an in-flight item request.
 struct Slot {
     origin: Origin,
     item: ItemRequest,
@@ -134,91 +133,89 @@ struct Slot {
     answered: bool,
     /// The response for the client if the write succeeds.
     result: Option<Response>,
-    /// What the replicas get of the write: the new version alone or the whole state.
+    /// The state to replicate: only the new version, or the full sibling set.
     delta: Option<SiblingSet>,
     get: Option<Get>,
-    /// It is boxed, since reads have none: it would make a slot larger than the kilobyte up to
-    /// which allocators are quick.
+    /// Boxed to keep this struct under the allocator's 1 KiB fast path; reads do not use it.
     put: Option<Box<Put>>,
-    /// The owners for which the coordinator notes a hint in the same transaction as the write.
+    /// The primaries for which a hint is stored in the same transaction as the local write.
     hints_here: Vec<NodeId>,
-    /// The messages whose answers the request waits for, the oldest first: about as many as there
-    /// are replicas.
+    /// Ids of outstanding peer requests, oldest first; about one per replica.
     awaited: Vec<MessageId>,
     /// The nodes to which this node forwarded the request.
     forwarded_to: Vec<NodeId>,
-    /// When it last forwarded the request.
+    /// When the request was last forwarded.
     forwarded_ms: u64,
-    /// Whether one of them may have carried it out without answering.
+    /// Whether a node that the request was forwarded to may have applied it without responding.
     may_be_done: bool,
-    /// Whether the table's module recognises the operation by name, see [`Cluster::counts_once`].
+    /// Whether the table's module deduplicates the operation; see
+    /// [`ClusterView::deduplicates_operations`].
     ///
-    /// [`Cluster::counts_once`]: super::cluster::Cluster::counts_once
+    /// [`ClusterView::deduplicates_operations`]: super::cluster::ClusterView::deduplicates_operations
     counts_once: bool,
     attempts: u32,
     begun_ms: u64,
-    /// Whether the request has the item's turn, see `turns.rs`.
     holds_item: bool,
-    /// Whether to store the siblings as they are, because folding failed or is of no use.
+    /// Whether to store the write as a sibling, because merging failed or is unnecessary.
     unfolded: bool,
-    /// Why this node cannot coordinate the item itself.
+    /// The store error that prevents this node from coordinating the request.
     unfit: Option<StoreError>,
-    /// Whether the table's module was asked about the value.
+    /// Whether the value was already submitted to the module for validation.
     checked: bool,
-    /// Whether other owners were asked for the write's key.
+    /// Whether other primaries were already queried for the idempotency key.
     asked_for_key: bool,
-    /// Whether the operation was carried out before, and the client repeats it.
+    /// Whether the request is a retry of an operation that was already applied.
     sent_again: bool,
-    /// Whether a node to which it was forwarded had no room for it.
+    /// Whether a node rejected the forwarded request because its disk was full.
     met_full_disk: bool,
-    /// Whether the store or a module works for it.
+    /// Whether a store or module request is in flight.
     working: bool,
-    /// How many bytes it counts for in `Items::bytes`.
+    /// Payload size, counted against `MAX_IN_FLIGHT_BYTES`.
     bytes: usize,
-    /// Where an explained read notes what happens.
+    /// The trace of an explain request.
     notebook: Option<Box<explain::Notebook>>,
 }
 
-/// The requests that this node has in hand.
+/// Tracks and coordinates this node's in-flight item requests.
 #[derive(Default)]
 pub(super) struct Items {
     slots: Pending<SlotId, Box<Slot>>,
     /// Requests that wait until this node may serve clients.
     early: VecDeque<Early>,
-    /// The bytes of values and operations in `slots` and `early`.
+    /// Total payload size of `requests` and `deferred`.
     bytes: usize,
     timers: Timers,
-    /// The items that a fold or an operation works on, with the requests that wait for their turns.
+    /// Items locked by a merge or an operation, each with its queue of waiting requests.
     busy: BTreeMap<ItemKey, VecDeque<SlotId>>,
     forwards: Forwards,
     absence: Absence,
 }
 
 impl Items {
-    /// How many requests are in hand.
+    /// Returns the number of in-flight and deferred requests.
     pub fn len(&self) -> usize {
         self.slots.len() + self.early.len()
     }
 
-    /// How many of them have not been answered yet.
+    /// Returns the number of requests that have not been responded to.
     pub fn unanswered(&self) -> usize {
         let slots = self.slots.values();
         self.early.len() + slots.filter(|slot| !slot.answered).count()
     }
 
-    /// Whether a request about this partition began at this time or before.
+    /// Returns whether an in-flight request on this partition started at or before `cutoff_ms`.
     pub fn has_since(&self, partition: Partition, begun_by_ms: u64) -> bool {
         let mut slots = self.slots.values();
         slots.any(|slot| slot.item.partition == partition && slot.begun_ms <= begun_by_ms)
     }
 
-    /// Whether the node may take one more request of this size. An idle node takes one of any size.
+    /// Returns whether another request of this size can be admitted. An idle node admits any size.
     fn has_room_for(&self, bytes: usize) -> bool {
         let is_small = self.bytes + bytes <= MAX_REQUEST_BYTES;
         self.len() < MAX_REQUESTS && (is_small || self.len() == 0)
     }
 
-    /// Time passed: checks the requests that have waited long enough.
+    /// Resumes deferred requests, and fires due hedge and deadline timers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         self.absence.tick(io);
         self.on_early(io);
@@ -227,7 +224,7 @@ impl Items {
         }
     }
 
-    /// Returns the table of a request that this node can carry out now, or the refusal.
+    /// Performs admission control. Returns the request's table, or the rejection.
     fn admit(
         &self,
         io: &Io<'_>,
@@ -313,7 +310,8 @@ impl Items {
         self.begin(io, id);
     }
 
-    /// Begins a request, or the write of a delete once the node knows what the delete covers.
+    /// Starts or restarts a request. A delete without a context comes here again after its quorum
+    /// read.
     fn begin(&mut self, io: &mut Io<'_>, id: SlotId) {
         let Some(slot) = self.slots.get(&id) else {
             return;
@@ -361,13 +359,13 @@ impl Items {
                 return;
             }
             self.with_get(io, id, Get::on_hedge);
-            // A write that waits for this node's own store has no replica to hedge yet.
+            // Hedge a write only after the local store has committed it.
             if self.slots.get(&id).is_some_and(|slot| slot.delta.is_some()) {
                 self.with_put(io, id, Put::on_hedge);
             }
             return;
         }
-        // Peers that did not answer in all this time count as failed.
+        // The deadline has passed: treat peers that have not responded as failed.
         let silent: Vec<NodeId> =
             slot.awaited.iter().filter_map(|message| io.awaited_node(*message)).collect();
         let answered = slot.answered;
@@ -401,8 +399,8 @@ impl Items {
             return;
         };
         if slot.working {
-            // The store or the module has not answered. What the store wrote must still reach the
-            // replicas.
+            // Keep the request while a local job is pending, since a committed write must still be
+            // replicated.
             slot.deadline_ms = now_ms + GRACE_MS;
             slot.timer_ms = slot.deadline_ms;
             self.timers.set((slot.timer_ms, id));
@@ -411,7 +409,7 @@ impl Items {
         }
     }
 
-    /// Answers the client, once.
+    /// Sends the response, unless one was already sent.
     fn answer(&mut self, io: &mut Io<'_>, id: SlotId, response: Response) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -428,13 +426,13 @@ impl Items {
         }
     }
 
-    /// Refuses a request. The request ends once no more work for it is under way.
+    /// Rejects a request, and removes it if it has no work in flight.
     fn refuse(&mut self, io: &mut Io<'_>, id: SlotId, refusal: Refusal) {
         self.answer(io, id, Response::Refused(refusal));
         self.retire(io, id);
     }
 
-    /// Refuses a request that the node does not take in hand.
+    /// Rejects a request that was never admitted.
     fn turn_away(&self, io: &mut Io<'_>, origin: Origin, refusal: Refusal) {
         self.respond(io, origin, Response::Refused(refusal));
     }
@@ -449,7 +447,7 @@ impl Items {
         }
     }
 
-    /// Forgets a request if no more work for it is under way.
+    /// Removes a request if it has been responded to and has no work in flight.
     fn retire(&mut self, io: &mut Io<'_>, id: SlotId) {
         let Some(slot) = self.slots.get(&id) else {
             return;
@@ -474,7 +472,7 @@ impl Items {
         }
     }
 
-    /// Asks a peer on behalf of a request, which waits for the answer.
+    /// Sends a message to a peer, and records that request `id` awaits the response.
     fn ask(
         &mut self,
         io: &mut Io<'_>,

@@ -1,9 +1,8 @@
-//! Operations on data types: the coordinator reads like a get, the module applies the operation to
-//! this node's own row, and the store takes the result if the row is still the one that the module
-//! saw.
+//! Applies CRDT operations: a quorum read, a module call on the local row joined with the result,
+//! and a compare-and-swap.
 //!
-//! If a client repeats an operation that was carried out before, it gets the item's present state;
-//! [`once`](super::super::once) says how nodes recognise the repetition.
+//! A retry of an applied operation returns the item's current state. See
+//! [`idempotency`](super::super::idempotency) for how retries are detected.
 
 use std::sync::Arc;
 
@@ -22,7 +21,8 @@ use super::write::remember;
 use super::{Items, Slot, SlotId, Stage};
 
 impl Items {
-    /// Begins an operation: it reads like a get, then works on this node's own row.
+    /// Locks the item and starts an operation's quorum read. With R = 1, reads only the local row
+    /// if this replica is complete.
     pub(super) fn start_operation(&mut self, io: &mut Io<'_>, id: SlotId) {
         if !self.take_item(io, id) {
             return;
@@ -36,7 +36,7 @@ impl Items {
         }
     }
 
-    /// Reads the row for an operation; `read` is what the replicas hold.
+    /// Reads the local row for an operation. `quorum_state` is the result of the quorum read.
     pub(super) fn load_row(&mut self, io: &mut Io<'_>, id: SlotId, read: SiblingSet) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -87,7 +87,7 @@ impl Items {
         };
         let expires = slot.operation_expiry(io, &joined.set);
         if joined.set.has_ended(io.shared_us()) {
-            // The item has expired, so the operation begins with an empty one.
+            // The item has expired, so apply the operation to an empty state.
             joined.set = joined.set.without_versions();
         }
         let (planned, dot, written_at_us) = plan_event(joined, &minting);
@@ -107,8 +107,8 @@ impl Items {
         io.run_guest(Job::SlotGuest(id), request);
     }
 
-    /// The client repeats an operation that was carried out before. It gets the item's present
-    /// state, once as many replicas know the operation as the client asks for.
+    /// Handles a retry of an applied operation: replicates the state to W nodes, and then responds
+    /// with the current state.
     pub(super) fn show_again(&mut self, io: &mut Io<'_>, id: SlotId, set: SiblingSet) {
         if !self.plan_operation_put(io, id) {
             return;
@@ -128,8 +128,7 @@ impl Items {
     }
 
     pub(super) fn plan_operation_put(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
-        // The plan uses the nodes that are up at this moment, not those that were up before the
-        // module ran.
+        // Plan replication now, since liveness may have changed while the module ran.
         if self.plan_put(io, id) {
             return true;
         }
@@ -137,7 +136,7 @@ impl Items {
         false
     }
 
-    /// The module has applied the operation, or says why it did not.
+    /// Stores the module's result of an operation, or rejects the request if the module failed.
     pub(super) fn on_applied(
         &mut self,
         io: &mut Io<'_>,
@@ -183,8 +182,8 @@ impl Slot {
         }
     }
 
-    /// When the item ends after an operation on these siblings: as the request says, otherwise as
-    /// the table's settings say, otherwise when it would have ended without the operation.
+    /// Returns the item's expiry after an operation: from the request, else from the table's TTL,
+    /// else unchanged. Returns `None` if no expiry metadata is needed.
     fn operation_expiry(&self, io: &Io<'_>, set: &SiblingSet) -> Option<Expiry> {
         let now_us = io.shared_us();
         let begins = set.is_absent() || set.has_ended(now_us);
@@ -198,7 +197,7 @@ impl Slot {
     }
 }
 
-/// The response for a client whose operation was not applied.
+/// Converts an unsuccessful module response into the client's rejection.
 fn refusal(reply: GuestReply) -> Refusal {
     let failed = |why: &str| Refusal::ReconcileFailed(why.to_owned());
     match reply {

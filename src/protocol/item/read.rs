@@ -1,6 +1,6 @@
-//! Reads: the coordinator asks replicas, joins their answers, and repairs those that differ.
+//! Drives quorum reads: queries replicas, joins their responses and performs read repair.
 //!
-//! Promises: a replica that cannot answer counts as failed, never as one that holds nothing.
+//! A replica that cannot respond counts as failed, never as empty.
 
 use super::super::context::Context;
 use super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
@@ -45,7 +45,7 @@ impl Items {
                 slot.note_asked(*node);
             }
             match action {
-                // This node is being filled: a row that it lacks would count as absent.
+                // The local replica is being rebuilt, so a missing row must not count as absent.
                 GetAction::Ask { node, .. }
                     if node == io.me && !io.cluster.is_filled(partition) =>
                 {
@@ -104,7 +104,7 @@ impl Items {
         }
     }
 
-    /// The store returned this node's row.
+    /// Handles the result of reading the local row.
     pub fn on_slot_read(&mut self, io: &mut Io<'_>, id: SlotId, reply: Stored) {
         self.note_damage(io, id, &reply);
         match reply {
@@ -140,14 +140,14 @@ impl Items {
         }
     }
 
-    /// An exchange replaces a row that cannot be read, once the trees know of it.
+    /// Schedules a scrub of the partition if the row is corrupt, so that anti-entropy repairs it.
     pub(super) fn note_damage(&self, io: &mut Io<'_>, id: SlotId, reply: &Stored) {
         if let (Err(StoreError::Corrupt(_)), Some(slot)) = (reply, self.slots.get(&id)) {
             io.errand(Errand::Suspect(slot.item.partition));
         }
     }
 
-    /// A replica answered a read.
+    /// Handles a replica's read response.
     pub fn on_read_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -169,7 +169,7 @@ impl Items {
         }
     }
 
-    /// A replica cannot or will not answer.
+    /// Handles a failed or lost replica read.
     pub fn on_read_lost(&mut self, io: &mut Io<'_>, slot: SlotId, id: MessageId, node: NodeId) {
         self.forget_message(slot, id);
         self.note_failure(slot, node);
@@ -188,7 +188,7 @@ impl Items {
         }
     }
 
-    /// R replicas' states are joined: goes on with the request.
+    /// Continues a request with the joined state of R replicas.
     fn on_read(&mut self, io: &mut Io<'_>, id: SlotId, set: SiblingSet, hash: StateHash) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -220,7 +220,7 @@ impl Items {
                     let context = (!set.is_empty()).then(|| set.context().clone());
                     self.answer(io, id, Response::Absent { context });
                 } else {
-                    // A delete that the client repeats deletes nothing that was written since.
+                    // A retried delete must not remove writes made since its first attempt.
                     let client = match was_done {
                         true => Context::new(),
                         false => set.context().clone(),
@@ -229,7 +229,7 @@ impl Items {
                     self.begin(io, id);
                 }
             }
-            // A restore reads nothing.
+            // Restores do not perform a quorum read.
             Ask::Restore { .. } => {}
             Ask::Operate { .. } | Ask::Edit(_) if slot.sent_again => self.show(io, id, set, hash),
             Ask::Operate { .. } | Ask::Edit(_) => self.load_row(io, id, set),

@@ -1,12 +1,11 @@
-//! Finds out whether a write was carried out before, if other owners may know of it and this node
-//! may not.
+//! Queries other primaries for an idempotency key that this node may have missed.
 //!
-//! All owners of an item hear of each write's key, and remember it ([`older`]). An owner that was
-//! away gets the item's present state, which has the most recent keys only. If it then carries out
-//! a write with an older key again, that is corrected when its version meets those of the other
-//! owners, except where a module folds that version with others first. So operations, and deletions
-//! that name no context, ask for the key with the read with which they begin. A write that is to be
-//! folded asks for it if this node may lack keys.
+//! Every primary normally retains each write's key ([`evicted_keys`]). One that was down receives
+//! only the item's current state, which has just the latest keys, so it could apply a retry again.
+//! Replication removes such a duplicate, unless a module has already merged it with other versions.
+//!
+//! Operations and deletes without a context therefore look up the key in their initial quorum read.
+//! A write that triggers a merge does an extra read if this node may have missed keys.
 
 use super::super::effect::StoreRequest;
 use super::super::io::{Io, Job};
@@ -16,25 +15,26 @@ use super::super::replica::Row;
 use super::super::siblings::SiblingSet;
 use super::{Items, Slot, SlotId, Stage};
 
-/// How often this node checks whether it can reach the others.
+/// Interval between checks that all peers are reachable.
 const LOOK_MS: u64 = 1_000;
 
-/// When this node may have missed writes of other nodes.
+/// Tracks when this node last may have missed writes: at startup, in a pause or in a network
+/// partition.
 #[derive(Default)]
 pub(super) struct Absence {
-    /// The last such time; none before the first check, when the node has just started.
+    /// `None` before the first check after startup.
     last_ms: Option<u64>,
     looked_ms: u64,
 }
 
 impl Absence {
-    /// Time passed.
+    /// Records an outage if the node just started, was paused or cannot reach a peer.
     pub fn tick(&mut self, io: &Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         if self.last_ms.is_some() && now_ms < self.looked_ms + LOOK_MS {
             return;
         }
-        // The process was stopped for a while, or swapped out.
+        // A late check means that the process was suspended or swapped out.
         let slept = now_ms > self.looked_ms + 2 * LOOK_MS;
         self.looked_ms = now_ms;
         let membership = &io.cluster.membership;
@@ -45,14 +45,15 @@ impl Absence {
         }
     }
 
-    /// Whether the last such time lies within the time for which keys are kept.
+    /// Returns whether the last outage is within the retention period of idempotency keys.
     fn is_recent(&self, now_ms: u64) -> bool {
         self.last_ms.is_none_or(|last_ms| now_ms < last_ms + KEPT_MS)
     }
 }
 
 impl Slot {
-    /// The write for which the item is read, if it may have been carried out before.
+    /// Returns the idempotency key that replica reads should look up, or `None` if there is none or
+    /// the write is already applied.
     pub(super) fn read_for(&self) -> Option<Once> {
         let is_before = self.result.is_none() && !self.sent_again;
         self.item.once.filter(|_| is_before)
@@ -60,9 +61,8 @@ impl Slot {
 }
 
 impl Items {
-    /// Asks other owners whether a write that is to be folded into this row was carried out before,
-    /// if they may know it and this node may not. Returns false if there is no need to ask, or it
-    /// has asked already.
+    /// Starts a quorum read for the write's idempotency key, if this node may have missed it.
+    /// Returns false if the lookup is unnecessary or was already done.
     pub(super) fn asks_for_key(&mut self, io: &mut Io<'_>, id: SlotId, base: &Row) -> bool {
         let Some(slot) = self.slots.get_mut(&id) else {
             return false;
@@ -84,9 +84,8 @@ impl Items {
         true
     }
 
-    /// Other owners do not answer in time what they know of a write's key. The write is stored
-    /// beside the other versions, and stays separate until it meets what the other owners know.
-    /// Returns false if no owner was asked, or the client's time is over.
+    /// Abandons a slow or failed key lookup and stores the write unmerged, so that replication can
+    /// still deduplicate it. Returns false if no lookup is running or the deadline has passed.
     pub(super) fn asks_no_longer(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let now_ms = io.now.monotonic_ms;
         let Some(slot) = self.slots.get_mut(&id) else {
@@ -100,7 +99,7 @@ impl Items {
         true
     }
 
-    /// Other owners have answered what they know of the item and of the key.
+    /// Continues a write after the quorum read for its idempotency key.
     pub(super) fn on_key_asked(&mut self, io: &mut Io<'_>, id: SlotId, set: SiblingSet) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -108,7 +107,7 @@ impl Items {
         slot.stage = Stage::Open;
         let recall = slot.item.once.map(|once| once.recall(set.context()));
         if recall.is_some_and(|recall| recall != Recall::New) {
-            // The store joins their state first, and so recognises the write when it gets it.
+            // Merge the quorum's state first, so that the store detects the duplicate.
             let (partition, key) = (slot.item.partition, slot.item.key.clone());
             let max_actors = io.cluster.max_actors(&key);
             let request = StoreRequest::sync(partition, key, set, max_actors, Vec::new());

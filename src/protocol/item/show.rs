@@ -1,7 +1,7 @@
-//! What a client sees of an item: the same in the response to a GET as on a page.
+//! Turns a sibling set into a client response, for both GETs and scans.
 //!
-//! Promises: showing an item changes nothing; siblings that no module can fold are shown as they
-//! are, with the reason.
+//! Rendering never modifies the item. Siblings that cannot be merged are returned unmerged, with
+//! the reason.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use super::super::id::ItemKey;
 use super::super::message::{Response, ValueResponse};
 use super::super::siblings::{SiblingSet, StateHash, Version};
 
-/// The media type of a data type's state, which clients never see.
+/// The media type of a CRDT's internal state, which clients never see.
 pub(crate) const STATE_TYPE: &str = "application/octet-stream";
 
-/// The siblings as a module gets them, sorted by the dots that they carry or represent.
+/// Returns the siblings as module input, sorted by effective dot.
 pub fn guest_siblings(set: &SiblingSet) -> Vec<GuestSibling> {
     let mut siblings: Vec<GuestSibling> = set
         .siblings()
@@ -27,8 +27,8 @@ pub fn guest_siblings(set: &SiblingSet) -> Vec<GuestSibling> {
     siblings
 }
 
-/// The media type of a folded value. Modules return bytes only, so it is that of the latest sibling
-/// with exactly these bytes, otherwise that of the latest sibling with a value.
+/// Chooses the media type of a merged value, since modules return only bytes. Uses the newest
+/// sibling with the same bytes, or else the newest that is not a tombstone.
 pub fn folded_type(siblings: &[GuestSibling], value: &Bytes) -> Arc<str> {
     let newest = |wanted: &dyn Fn(&Version) -> bool| {
         siblings
@@ -42,16 +42,16 @@ pub fn folded_type(siblings: &[GuestSibling], value: &Bytes) -> Arc<str> {
         .unwrap_or_else(|| Arc::from(STATE_TYPE))
 }
 
-/// What to do with an item that was read.
+/// The next step in building the response for an item.
 pub(crate) enum Shown {
-    /// Send this response.
+    /// The response is ready.
     Told(Response),
-    /// Have the table's module fold the siblings, and pass its result to [`folded`].
+    /// Run this module request, and pass its result to [`merged_response`].
     Fold(SiblingSet, Box<GuestRequest>),
 }
 
-/// Shows what was read, as it is or folded by the table's module. `hash` is the hash of its state.
-/// What has ended by `now_us` is absent.
+/// Returns the response for a sibling set, or the module request needed to merge it. `hash` is the
+/// set's state hash. An item that has expired at `now_us` is absent.
 pub(crate) fn show(
     table: &Table,
     key: &ItemKey,
@@ -68,14 +68,14 @@ pub(crate) fn show(
         let context = (!set.is_empty()).then(|| set.context().clone());
         return Shown::Told(Response::Absent { context });
     }
-    // Siblings with the same bytes are shown as one value: most likely a client repeated a write.
-    // Where the table names a reconciler, its module decides.
+    // Without a reconciler, return identical siblings as one value: they most likely come from a
+    // retry.
     let has_reconciler = table.definition.reconciler.is_some();
     if (set.len() == 1 && !is_data_type) || (!has_reconciler && is_one_value(&set)) {
         return Shown::Told(value_response(set, hash));
     }
     let Some(module) = &table.module else {
-        // If the table names a reconciler that this node does not know yet, the response says so.
+        // Report it if the table's reconciler is unavailable on this node.
         let reason = table.definition.reconciler.as_ref().map(|name| match table.is_orphaned {
             true => format!(
                 "the reconciler {name} was deleted; upload it again, or give the table another"
@@ -85,8 +85,8 @@ pub(crate) fn show(
         return Shown::Told(Response::Siblings { set, reason, raw: false });
     };
     let request = guest_request(table, key, module, &set);
-    // Clients can read what was stored, even if the table has a smaller limit since then. And they
-    // must be able to write back what they get for several values.
+    // Stored values must stay readable even if the table's size limit was lowered. Otherwise keep
+    // the limit, so that clients can write a merged value back.
     let stored_bytes = match is_data_type {
         true => 2 * value_sizes(&set).sum::<u64>(),
         false => value_sizes(&set).max().unwrap_or(0),
@@ -99,8 +99,8 @@ pub(crate) fn show(
     Shown::Fold(set, Box::new(request))
 }
 
-/// The response that a read of this state would give, if nothing in it has expired. `run` has the
-/// table's module do what it is asked.
+/// Returns the read response for a sibling set, ignoring expiry. Calls `run_module` if a merge is
+/// needed.
 pub fn told(
     table: &Table,
     key: &ItemKey,
@@ -119,7 +119,7 @@ fn value_sizes(set: &SiblingSet) -> impl Iterator<Item = u64> {
     values.map(|value| value.len() as u64)
 }
 
-/// The request that has a table's module fold these siblings.
+/// Builds the module request to merge these siblings.
 pub(super) fn guest_request(
     table: &Table,
     key: &ItemKey,
@@ -140,7 +140,7 @@ pub(super) fn guest_request(
     }
 }
 
-/// Whether all siblings have the same bytes and type.
+/// Returns whether all siblings are values with the same bytes and content type.
 fn is_one_value(set: &SiblingSet) -> bool {
     let mut versions = set.siblings().map(|(_, version)| version);
     let first = versions.next();
@@ -152,7 +152,7 @@ fn is_one_value(set: &SiblingSet) -> bool {
     })
 }
 
-/// The response with the only value of a set without a conflict.
+/// Builds the response for a set that has a single distinct value.
 fn value_response(set: SiblingSet, hash: StateHash) -> Response {
     let siblings = set.len() as u32;
     let (ends_us, written_at_us) = (set.ends_us(), Some(set.newest_us()));
@@ -170,13 +170,13 @@ fn value_response(set: SiblingSet, hash: StateHash) -> Response {
     })
 }
 
-/// When the value ends that a table's module makes of these siblings.
+/// Returns the expiry of the value that results from merging these siblings, if any.
 pub(super) fn folded_expiry(table: &Table, set: &SiblingSet) -> Option<Expiry> {
     expiry::folded(set, table.last_write_wins())
 }
 
-/// The response with what the module made of the siblings, or with the siblings and the reason why
-/// it failed.
+/// Builds the response from a merge result. If the merge failed, returns the siblings and the
+/// reason.
 pub(crate) fn folded(table: &Table, set: SiblingSet, reply: GuestReply, now_us: u64) -> Response {
     let ends_us = folded_expiry(table, &set).map_or(NEVER_US, |expiry| expiry.at_us);
     let siblings = set.len() as u32;
@@ -188,7 +188,7 @@ pub(crate) fn folded(table: &Table, set: SiblingSet, reply: GuestReply, now_us: 
         GuestReply::Done { value: None, .. } => {
             return Response::Absent { context: Some(set.context().clone()) };
         }
-        // The last write has expired, and what it replaced has not.
+        // The winning write has expired, although a losing sibling has not.
         GuestReply::Done { .. } if ends_us <= now_us => {
             return Response::Absent { context: Some(set.context().ended()) };
         }

@@ -1,14 +1,11 @@
-//! When the node checks requests again: to hedge, and when their time is over.
+//! Hedge and deadline timers of item requests.
 //!
-//! Nearly every request has ended long before its first check is due, so setting that check must
-//! cost next to nothing, and forgetting it nothing. All reads wait equally long for it, and so do
-//! all writes. So there are two queues, one for each, and entries of ended requests are dropped
-//! when they reach the front.
+//! Most requests finish before their hedge timer fires, so setting and cancelling it must be cheap.
+//! All reads have the same hedge delay, as do all writes, so each kind uses a FIFO queue. Timers of
+//! finished requests are dropped lazily from the front.
 //!
-//! Promises: checks are due in the order of their times, and in the order of their requests'
-//! numbers where the times are equal, whichever queue holds them. A queue holds the requests in
-//! hand, and those that began and ended after the one at its front: at most what a node does in
-//! [`WRITE_HEDGE_MS`].
+//! Guarantees: timers fire in order of time, then of request id, across all queues. A queue holds
+//! at most the requests started within [`WRITE_HEDGE_MS`].
 //!
 //! [`WRITE_HEDGE_MS`]: super::WRITE_HEDGE_MS
 
@@ -16,27 +13,28 @@ use std::collections::{BTreeSet, VecDeque};
 
 use super::SlotId;
 
-/// The queue for a request's first check.
+/// Selects the FIFO queue for a request's hedge timer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Line {
     ReadHedge,
     WriteHedge,
 }
 
-/// A time on the monotonic clock, and the request to check then.
+/// A due time on the monotonic clock, and the request that it belongs to.
 type Look = (u64, SlotId);
 
-/// The checks that are still to come.
+/// The pending timers of all item requests.
 #[derive(Default)]
 pub(super) struct Timers {
     lines: [VecDeque<Look>; 2],
-    /// The checks of requests that were hedged, or that have less time than a hedge takes.
+    /// Timers of requests that were already hedged, or whose timeout is shorter than the hedge
+    /// delay.
     others: BTreeSet<Look>,
 }
 
 impl Timers {
-    /// Sets a request's first check. In each queue the checks are set in the order in which they
-    /// are due. `has_ended` says whether a request has ended.
+    /// Sets a request's hedge timer, and drops finished requests from the front of the queue.
+    /// Timers must be added to each queue in time order.
     pub fn stand(&mut self, line: Line, look: Look, has_ended: impl Fn(SlotId) -> bool) {
         let line = &mut self.lines[line as usize];
         while line.front().is_some_and(|&(_, slot)| has_ended(slot)) {
@@ -46,19 +44,20 @@ impl Timers {
         line.push_back(look);
     }
 
-    /// Sets any other check.
+    /// Sets a timer for an arbitrary time.
     pub fn set(&mut self, look: Look) {
         self.others.insert(look);
     }
 
-    /// Drops the check of a request that has ended.
+    /// Cancels a finished request's timer. Hedge timers are dropped lazily instead.
     pub fn forget(&mut self, look: Look) {
         if !self.others.is_empty() {
             self.others.remove(&look);
         }
     }
 
-    /// Takes the first check, if it is due. Its request may have ended.
+    /// Removes the earliest timer and returns its request, which may have finished. Returns `None`
+    /// if no timer is due.
     pub fn take_due(&mut self, now_ms: u64) -> Option<SlotId> {
         let [reads, writes] = &self.lines;
         let firsts = [reads.front(), writes.front(), self.others.first()];
@@ -105,7 +104,7 @@ mod tests {
         for slot in 1..=3 {
             timers.stand(Line::ReadHedge, (50, SlotId(slot)), lives);
         }
-        // The first request has not ended, so the queue does not look at those behind it.
+        // The first request is still running, so the finished ones behind it stay queued.
         timers.stand(Line::ReadHedge, (51, SlotId(4)), |slot| slot != SlotId(1));
         assert_eq!(timers.lines[0].len(), 4);
         timers.stand(Line::ReadHedge, (52, SlotId(5)), |slot| slot < SlotId(4));

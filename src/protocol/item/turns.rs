@@ -1,15 +1,16 @@
-//! Turns at items: this node does folds and operations on one item one after the other, so that
-//! only another coordinator's write can come between.
+//! Per-item locks. They serialize merges and operations on this node, so that only other
+//! coordinators cause conflicts.
 
 use super::super::io::{Errand, Io};
 use super::super::message::{Ask, Refusal};
 use super::{Items, SlotId, Stage};
 
-/// How many requests wait for their turns at one item at most.
+/// Maximum number of requests queued for one item's lock.
 pub const MAX_WAITING_PER_ITEM: usize = 1_024;
 
 impl Items {
-    /// Takes the item's turn, or queues for it. Returns true when the request has the turn.
+    /// Acquires the item's lock. Returns false if the request was queued, or rejected because the
+    /// queue is full.
     pub(super) fn take_item(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let Some(slot) = self.slots.get_mut(&id) else {
             return false;
@@ -35,7 +36,8 @@ impl Items {
         }
     }
 
-    /// Gives the turn to the next request in the queue.
+    /// Passes the lock to the next waiter. If the request does not hold the lock, removes it from
+    /// the queue.
     pub(super) fn release_item(&mut self, io: &mut Io<'_>, id: SlotId) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -62,7 +64,7 @@ impl Items {
         }
     }
 
-    /// A queued request got its turn.
+    /// Continues a queued request that has acquired its item lock.
     pub fn resume(&mut self, io: &mut Io<'_>, id: SlotId) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;

@@ -1,8 +1,9 @@
-//! Writes: the coordinator mints a dot, stores the write, and then brings it to the replicas.
+//! Drives quorum writes: the coordinator mints a dot, stores the write locally, and then replicates
+//! it.
 //!
-//! Promises: a write is sent out only once it is durable on the coordinator; a store that fails has
-//! written nothing, and its node coordinates no item that it cannot read; the token for the writer
-//! covers what it had seen and its own write.
+//! Guarantees: a write is replicated only after it is durable on the coordinator. A failed store
+//! request writes nothing, and a node does not coordinate an item that it cannot read. The returned
+//! context token covers only the client's context and its own write.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use super::super::siblings::SiblingSet;
 use super::{Items, Slot, SlotId, Stage};
 
 impl Items {
-    /// Plans which nodes get the write: the owners by every layout from which a coordinator may
-    /// read, so that every read finds it. Returns false if no layout is known.
+    /// Selects the write's targets: the primaries in every active layout, so that any read quorum
+    /// overlaps. Returns false if no layout is known.
     pub(super) fn plan_put(&mut self, io: &mut Io<'_>, id: SlotId) -> bool {
         let Some(slot) = self.slots.get(&id) else {
             return false;
@@ -31,7 +32,8 @@ impl Items {
         }
         let (partition, w) = (slot.item.partition, slot.item.w as usize);
         let n = slot.table.definition.n as usize;
-        // A removed node never takes its copy. The next node of the list takes it, without a hint.
+        // Skip removed nodes. The next node in the preference list takes the replica, without a
+        // hint.
         let members = |ring: &'_ Arc<Ring>| {
             let preference = ring.preference(partition).iter().copied();
             let members = preference.filter(|node| !io.cluster.membership.is_removed(*node));
@@ -51,7 +53,8 @@ impl Items {
         true
     }
 
-    /// Asks the store to mint a dot and write, or to say that the siblings must be folded first.
+    /// Submits the write to the local store, which either applies it or reports that a merge is
+    /// needed first.
     pub(super) fn start_write(&mut self, io: &mut Io<'_>, id: SlotId) {
         if !self.is_awaited(io, id) || !self.plan_put(io, id) {
             return;
@@ -75,8 +78,8 @@ impl Items {
         io.store(Job::SlotStore(id), request);
     }
 
-    /// Has the store take what a backup holds of the item. Its versions bring their own dots, so
-    /// the store mints none.
+    /// Merges a restored item into the local row. Its versions already have dots, so none is
+    /// minted.
     pub(super) fn start_restore(&mut self, io: &mut Io<'_>, id: SlotId) {
         if !self.plan_put(io, id) {
             return;
@@ -92,7 +95,7 @@ impl Items {
         remember(io, id, slot, set);
     }
 
-    /// The store has changed this node's row, or says why it did not.
+    /// Continues a request with the outcome of its local row update.
     pub fn on_slot_stored(&mut self, io: &mut Io<'_>, id: SlotId, reply: Stored) {
         let Some(slot) = self.slots.get_mut(&id) else {
             return;
@@ -135,7 +138,7 @@ impl Items {
         }
     }
 
-    /// The write is durable on this node: sends it to the replicas.
+    /// Sends a locally durable write to the other replicas.
     fn replicate(&mut self, io: &mut Io<'_>, id: SlotId, delta: SiblingSet) {
         self.release_item(io, id);
         let Some(slot) = self.slots.get_mut(&id) else {
@@ -169,8 +172,8 @@ impl Items {
                     let Some(set) = slot.delta.clone() else {
                         continue;
                     };
-                    // The write goes with the hint. This node may have stood in for an owner and
-                    // handed over its row meanwhile, and a hint without a row would bring the owner
+                    // Store the write again with the hint. If this node is a fallback, it may have
+                    // handed off and deleted the row already, and a hint without a row delivers
                     // nothing.
                     let max_actors = io.cluster.max_actors(&key);
                     let hints = vec![primary];
@@ -199,7 +202,7 @@ impl Items {
         self.retire(io, id);
     }
 
-    /// A replica has stored the write, or says why it did not.
+    /// Handles a replica's acknowledgement or rejection of a write.
     pub fn on_write_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -217,7 +220,7 @@ impl Items {
         }
     }
 
-    /// A replica does not store the write.
+    /// Handles a failed or lost replica write.
     pub fn on_write_lost(&mut self, io: &mut Io<'_>, slot: SlotId, id: MessageId, node: NodeId) {
         self.forget_message(slot, id);
         self.with_put(io, slot, |put| put.on_failure(node));
@@ -235,8 +238,8 @@ impl Items {
         }
     }
 
-    /// The coordinator's own store failed: it wrote nothing, and this node does not coordinate an
-    /// item that it cannot read. Another node may.
+    /// Handles a local store failure, in which nothing was written: forwards the request if
+    /// possible, and otherwise rejects it.
     pub(super) fn fail_write(&mut self, io: &mut Io<'_>, id: SlotId, error: StoreError) {
         self.release_item(io, id);
         let Some(slot) = self.slots.get_mut(&id) else {
@@ -249,7 +252,7 @@ impl Items {
         slot.working = false;
         let refusal = match error {
             StoreError::Overloaded => Refusal::Overloaded,
-            // Another owner may be able to read the item, or have room for it, and so coordinate.
+            // Another primary may have an intact row and free space, so forward the request.
             StoreError::Corrupt(_) | StoreError::Io(_) | StoreError::Full
                 if slot.unfit.is_none() && !slot.answered && slot.origin.is_client() =>
             {
@@ -263,7 +266,7 @@ impl Items {
 }
 
 impl Slot {
-    /// The versions that the client had seen, according to its request.
+    /// Returns the causal context that the client sent, or an empty one.
     pub(super) fn client(&self) -> Context {
         match &self.item.ask {
             Ask::Put { client, .. } | Ask::Delete { client: Some(client) } => client.clone(),
@@ -271,8 +274,8 @@ impl Slot {
         }
     }
 
-    /// When the written value ends, in microseconds since the Unix epoch: as the request says,
-    /// otherwise as the table's settings say.
+    /// Returns the write's expiry time from the request or else the table's TTL, in microseconds
+    /// since the Unix epoch. Returns `None` if neither sets one.
     pub(super) fn ends_us(&self, io: &Io<'_>) -> Option<u64> {
         self.item.ends_us.or_else(|| {
             let after_ms = self.table.definition.expire_after?;
@@ -284,7 +287,8 @@ impl Slot {
         })
     }
 
-    /// The write that the request asks for.
+    /// Builds the write to store. Returns `None` unless the request is a put, or a delete with a
+    /// context.
     pub(super) fn draft(&self, io: &Io<'_>) -> Option<Draft> {
         let now_us = io.shared_us();
         match &self.item.ask {
@@ -312,8 +316,7 @@ impl Slot {
         }
     }
 
-    /// The context for the writer: what it had seen and its own write, never a sibling that it did
-    /// not see.
+    /// Returns the client's context plus its own write. It must never cover a concurrent sibling.
     fn token(&self, written: &Written) -> Context {
         let mut context = self.client();
         let Written { dot, delta } = written;
@@ -330,7 +333,7 @@ impl Slot {
     }
 }
 
-/// Has this node's row take in what a set holds, before other replicas get it.
+/// Merges `set` into the local row, after which it is replicated.
 pub(super) fn remember(io: &mut Io<'_>, id: SlotId, slot: &mut Slot, set: SiblingSet) {
     let request = StoreRequest::sync(
         slot.item.partition,

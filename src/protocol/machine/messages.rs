@@ -1,4 +1,4 @@
-//! Routes each message to its part, and tells the part that waits when a message was lost.
+//! Routes peer messages and delivery failures to the node's components.
 
 use super::super::effect::StoreRequest;
 use super::super::id::NodeId;
@@ -20,7 +20,7 @@ impl Machine {
         self.notice_liveness();
         match message {
             Message::Read { id, partition, key, hash_only, once } => {
-                // A restore reads nothing.
+                // Restores do not read, so a replica read always indicates client load.
                 self.desk.budget.on_client();
                 let job = Job::PeerRead { from, id, partition };
                 let request = StoreRequest::read(partition, key, once, hash_only);
@@ -76,14 +76,14 @@ impl Machine {
             Message::Adopt { id, catalog } if self.is_member() => {
                 self.publish(|publisher, office| publisher.on_adopt(office, from, id, &catalog));
             }
-            // A node that is not in the cluster keeps nothing for it.
+            // A node that is not a cluster member ignores catalog changes.
             Message::Offer { .. } | Message::Adopt { .. } => {}
             Message::Accepted { id } => {
                 self.publish(|publisher, office| publisher.on_accepted(office, from, id));
             }
             Message::Used { used, .. } => self.desk.effects.push(Effect::UsedElsewhere { used }),
-            // A peer may also fail to read an answer of this node, and then names an id of its own.
-            // Ids begin at a random place, so this node awaits no answer under that id.
+            // If the peer failed to decode a response, `id` is one of its own. Ids start at random
+            // values, so it matches no local request.
             Message::NotUnderstood { id, why, .. } => {
                 if self.desk.awaited_node(id) == Some(from) {
                     self.desk.effects.push(Effect::Fault { text: why });
@@ -100,8 +100,8 @@ impl Machine {
         membership.is_fit() && membership.cluster().is_some()
     }
 
-    /// Takes the part that waits for this answer. Returns `None` if no request with this id was sent to
-    /// that node.
+    /// Removes and returns the pending request that a response belongs to. Returns `None` if no
+    /// request with this id was sent to that node.
     fn asked(&mut self, from: NodeId, id: MessageId) -> Option<Asked> {
         if self.desk.awaited_node(id) != Some(from) {
             return None;
@@ -109,8 +109,8 @@ impl Machine {
         self.desk.take_asked(id).map(|(_, asked)| asked)
     }
 
-    /// Questions between nodes, and of this node to itself as one of several owners; and their
-    /// answers.
+    /// Dispatches a generic peer request or response, including those that this node sends to
+    /// itself.
     pub(super) fn on_question(&mut self, from: NodeId, message: Message) {
         match message {
             Message::Ask { id, question } => question.answer(self, (from, id)),
@@ -123,10 +123,9 @@ impl Machine {
         }
     }
 
-    /// A message will not be answered.
+    /// Notifies the waiting component that a request will get no response.
     ///
-    /// `undelivered`: it was never handed to the network, so what it asked did
-    /// not happen.
+    /// `undelivered` means that the request was never sent, so it had no effect.
     pub(super) fn on_lost(&mut self, id: MessageId, undelivered: bool) {
         let Some((node, asked)) = self.desk.take_asked(id) else {
             return;

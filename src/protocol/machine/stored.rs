@@ -1,6 +1,6 @@
-//! Routes each answer of the store or of a module to its part.
+//! Routes store and module results to the node's components.
 //!
-//! Promises: the trees take in every change of a row before any part uses it.
+//! Invariant: the Merkle trees are updated with each row change before any component sees it.
 
 use super::super::effect::{
     GuestCost, GuestReply, JobId, LeafChange, StoreError, StoreReply, Stored,
@@ -49,7 +49,7 @@ impl Machine {
             Job::PeerWrite { from, id, partition, hint_for } => {
                 peers::on_written(io!(self), (from, id), partition, hint_for, reply)
             }
-            // The next derivation of the trees finds what is still damaged.
+            // No retry is needed: the next scrub finds any rows that remain.
             Job::RepairHere | Job::ForgetDamaged | Job::ForgetEnded => {}
             Job::Derive(partition) => {
                 if let Ok(StoreReply::Leaves { leaves, .. }) = &reply {

@@ -1,4 +1,5 @@
-//! One node without peers, whose store and modules answer when the test says so.
+//! Tests the state machine of a single node, with a mock store and mock modules that the test
+//! controls.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,19 +24,19 @@ use crate::siblings::{SiblingSet, Version};
 use crate::strict;
 use crate::strict::storage::{StrictReply, StrictRequest};
 
-/// One node without peers. Its store keeps writes until the test has them carried out.
+/// A node without peers. Its mock store holds writes until the test completes them.
 struct Alone {
     machine: Machine,
     now: Now,
-    /// Writes that the store has not carried out yet.
+    /// Writes that the mock store has not completed yet.
     stored_later: VecDeque<(JobId, StoreRequest)>,
     answers: Vec<(RequestId, Response)>,
     strict_answers: Vec<strict::request::Response>,
-    /// Whether the node has ever asked the store for something of strict tables.
+    /// Whether the node has sent any strict table request to the store.
     asked_for_strict: bool,
-    /// What every read finds.
+    /// The row that every store read returns.
     row: Option<Row>,
-    /// Requests to modules that have not been answered.
+    /// Module calls that have not been completed yet.
     guests: VecDeque<(JobId, GuestRequest)>,
 }
 
@@ -114,7 +115,7 @@ impl Alone {
                         let reply = Ok(StoreReply::State(state));
                         self.step(Input::Stored { job, reply });
                     }
-                    // The store never answers a scan.
+                    // The mock store leaves scans pending.
                     StoreRequest::Scan { .. } => {}
                     StoreRequest::CountHints => {
                         let reply = Ok(StoreReply::HintCounts(Vec::new()));
@@ -171,7 +172,7 @@ impl Alone {
         self.step(Input::Client { request, item });
     }
 
-    /// The store fails the first write that it holds.
+    /// Fails the oldest pending write with a disk-full error.
     fn fail_one(&mut self) {
         let (job, _) = self.stored_later.pop_front().expect("a write waits");
         let reply = Err(StoreError::Full);
@@ -191,11 +192,11 @@ fn bytes_in_hand_are_bounded_and_given_back() {
     alone.fail_one();
     alone.put(4, MAX_REQUEST_BYTES - 10);
     alone.fail_one();
-    // There is room for ten more bytes: enough for this write and no further one.
+    // Only ten bytes of capacity are free, so this write is rejected.
     alone.put(5, MAX_REQUEST_BYTES - 9);
     assert_eq!((alone.answers.len(), alone.stored_later.len()), (4, 1));
     alone.fail_one();
-    // An idle node takes a write of any size.
+    // An idle node accepts a write of any size.
     alone.put(6, MAX_REQUEST_BYTES + 1);
     assert_eq!((alone.answers.len(), alone.stored_later.len()), (5, 1));
 }
@@ -251,7 +252,7 @@ fn module(text: &str) -> ModuleInfo {
     }
 }
 
-/// Two siblings.
+/// Returns a row with two concurrent siblings.
 fn conflict() -> Row {
     let sibling = |counter| {
         let actor = Actor { node: NodeId::of("a"), epoch: Epoch(counter) };
@@ -339,7 +340,7 @@ fn a_record_from_before_histories_is_read() {
     assert!(Machine::read_record(&record).is_err(), "damaged");
 }
 
-/// A read of one item of the table `t`.
+/// Builds a get request for one item of table `t`.
 fn read_of(alone: &Alone, partition: Partition) -> ItemRequest {
     let table = alone.machine.tables()["t"].id;
     ItemRequest {
@@ -378,7 +379,8 @@ fn response_from_another_node_leaves_the_request_pending() {
     let mut alone = Alone::new();
     let (asked, machine) = (NodeId::of("b"), &mut alone.machine);
     let id = io!(machine).ask(asked, crate::io::Asked::Nothing, |id| Message::Probe { id });
-    // The peer has no address, and the request must not fail for that reason.
+    // Drop the queued events, so that the request does not fail merely because the peer has no
+    // address.
     while machine.desk.next_errand().is_some() {}
     let (from, message) = (NodeId::of("c"), Message::WriteAnswer { id, answer: Ok(()) });
     alone.step(Input::Peer { from, message });

@@ -1,7 +1,7 @@
-//! What shells read of a machine, and what operators change in it.
+//! Accessors for the runtime, and operator commands on the node state machine.
 //!
-//! Promises: reading changes nothing; an operator's change is gossiped at once, and the shell
-//! persists it before it answers.
+//! Accessors have no side effects. An operator's change is gossiped immediately, and the runtime
+//! persists it before responding.
 
 use super::super::access::Posture;
 use super::super::catalog::Catalog;
@@ -21,18 +21,18 @@ use super::{
 use crate::format::record::{RecordError, read_membership};
 
 impl Machine {
-    /// The tables that exist, resolved.
+    /// Returns all tables, with their modules resolved.
     pub fn tables(&self) -> &Arc<Tables> {
         self.cluster.tables()
     }
 
-    /// The time of the machine's last step.
+    /// Returns the time of the last step.
     pub fn now(&self) -> Now {
         self.desk.now
     }
 
-    /// The members' shared time, in microseconds since the Unix epoch; this node's own time while
-    /// it has not heard from another member.
+    /// Returns the cluster time in microseconds since the Unix epoch, or the local wall clock until
+    /// a peer has reported its time.
     pub fn shared_us(&self, now: Now) -> u64 {
         match self.desk.clock.at(now) {
             0 => now.wall_us,
@@ -40,57 +40,58 @@ impl Machine {
         }
     }
 
-    /// The catalog.
+    /// Returns the catalog of tables, reconcilers and access keys.
     pub fn catalog(&self) -> &Catalog {
         self.cluster.membership.catalog()
     }
 
-    /// Members, layout, and everything gossip knows.
+    /// Returns the gossiped state: members, layouts and catalog.
     pub fn membership(&self) -> &Membership {
         &self.cluster.membership
     }
 
-    /// The bytes of the membership record, [`MEMBERSHIP_RECORD`](super::MEMBERSHIP_RECORD).
+    /// Serializes the record stored under [`MEMBERSHIP_RECORD`](super::MEMBERSHIP_RECORD).
     pub fn record(&self) -> Vec<u8> {
         self.cluster.record()
     }
 
-    /// Reads a membership record.
+    /// Decodes a membership record.
     ///
     /// # Errors
-    /// As [`read_membership`].
+    /// See [`read_membership`].
     pub fn read_record(bytes: &[u8]) -> Result<Persisted, RecordError> {
         read_membership(bytes)
     }
 
-    /// The ring of the latest layout, once there is one.
+    /// Returns the ring of the newest layout, or `None` if no layout is known.
     pub fn ring(&self) -> Option<&Arc<Ring>> {
         self.cluster.ring()
     }
 
-    /// The ring that reads use. While a layout is new, this is the ring of an older one, whose
+    /// Returns the ring that reads use, if any. During rebalancing, this is an older ring whose
     /// nodes have all their data.
     pub fn reading_ring(&self) -> Option<&Arc<Ring>> {
         self.cluster.reading_ring()
     }
 
-    /// The rings that a write must reach, of the latest layout first. A node that is an owner in
-    /// one of them has reason to hold the item.
+    /// Returns the rings that writes must reach, newest layout first. An item is not misplaced on a
+    /// primary of any of them.
     pub fn writing_rings(&self) -> &[Arc<Ring>] {
         self.cluster.writing_rings()
     }
 
-    /// Whether this node believes that a peer is up.
+    /// Returns whether the local failure detector considers the peer up.
     pub fn is_up(&self, node: NodeId) -> bool {
         self.cluster.is_up(node)
     }
 
-    /// Whether this node can serve clients, or why not.
+    /// Returns `Ok` if this node can serve clients, and otherwise the reason.
     pub fn readiness(&self) -> Result<(), String> {
         self.cluster.readiness(self.desk.now.monotonic_ms)
     }
 
-    /// Whether this node wants clients to come, or why not. It may still serve those that come.
+    /// Returns `Ok` if new client traffic should be routed to this node, and otherwise the reason.
+    /// The node may still serve requests that reach it.
     pub fn invitation(&self) -> Result<(), String> {
         self.readiness()?;
         let membership = self.membership();
@@ -98,43 +99,44 @@ impl Machine {
         invites.map_err(|why| why.to_string())
     }
 
-    /// What this node knows about a name; see [`Testimony`].
+    /// Reports this node's information about the node called `name`; see [`PeerReport`].
     pub fn testify(&self, name: &str) -> Testimony {
         let mut testimony = self.cluster.testify(name);
         if self.has_strict_groups() {
-            // What these have told clients has to stay true.
+            // A node with Raft groups must not join another cluster, which would lose acknowledged
+            // writes.
             testimony.would_join.clear();
         }
         testimony
     }
 
-    /// Whether this node can fold with a module.
+    /// Returns whether the module is ready to run on this node.
     pub fn holds_module(&self, digest: super::super::catalog::Digest) -> bool {
         self.modules.holds(digest)
     }
 
-    /// About how many hints this node holds for another one.
+    /// Estimates the number of hints stored for `node`.
     pub fn hints_held(&self, node: NodeId) -> u64 {
         self.hints.held(node)
     }
 
-    /// How many items this node holds of partitions that it does not own, including those that it
-    /// keeps for an owner that is away.
+    /// Returns the number of local items for which this node is not a primary, including hinted
+    /// ones.
     pub fn strays(&self) -> u64 {
         strays::count(&self.cluster, self.trees())
     }
 
-    /// How far the refill for a layout has come, by peer.
+    /// Returns the progress of data transfers to this node, per peer.
     pub fn transfers(&self) -> Vec<Transfer> {
         self.refill.transfers()
     }
 
-    /// The node's Merkle trees.
+    /// Returns the node's Merkle trees.
     pub fn trees(&self) -> &Trees {
         self.tree_builder.trees()
     }
 
-    /// Whether nothing is under way that would change rows without a client.
+    /// Returns whether no background work that could modify rows is in progress.
     pub fn is_at_rest(&self) -> bool {
         self.exchange.is_at_rest()
             && self.intake.is_at_rest()
@@ -142,7 +144,7 @@ impl Machine {
             && self.sweep.is_at_rest()
     }
 
-    /// What the machine has counted.
+    /// Returns a snapshot of the node's counters and gauges.
     pub fn counters(&self) -> Counters {
         let (expired_waiting, ended_us) = self.expired_items.backlog();
         let behind_us =
@@ -165,8 +167,8 @@ impl Machine {
         }
     }
 
-    /// Whether another node owns a partition that this one owns. Nearly always, the first
-    /// partitions decide it.
+    /// Returns whether this node shares a partition with another primary. Usually returns within
+    /// the first few partitions.
     fn shares_copies(&self) -> bool {
         let (Some(ring), me) = (self.cluster.ring(), self.cluster.membership.me().node) else {
             return false;
@@ -179,57 +181,57 @@ impl Machine {
         })
     }
 
-    /// How many requests have no answer yet: those of clients, forwarded ones and those of
-    /// operators.
+    /// Returns the number of client, forwarded and operator requests that await a response.
     pub fn unanswered(&self) -> usize {
         let strict = self.strict.unanswered();
         self.publisher.len() + self.pages.len() + self.items.unanswered() + strict
     }
 
-    /// This node's settings for keeping its replicas alike.
+    /// Returns the settings for anti-entropy and other background repair.
     pub fn upkeep(&self) -> Upkeep {
         self.desk.upkeep
     }
 
-    /// Changes these settings. Work that is under way goes on.
+    /// Updates the repair settings without interrupting work in progress.
     pub fn set_upkeep(&mut self, upkeep: Upkeep) {
         self.desk.upkeep = upkeep;
         self.desk.budget.set_percent(upkeep.background_percent);
     }
 
-    /// How long the shell rests after it restored this many items, in milliseconds.
+    /// Returns the throttling delay after restoring this many items, in milliseconds.
     pub fn rest_after_restoring_ms(&self, items: usize) -> u64 {
         self.desk.budget.rest_after_restoring_ms(items)
     }
 
-    /// Tells the other members how closed this node is.
+    /// Sets the authentication status that this node gossips.
     pub fn set_posture(&mut self, posture: Posture) {
         self.cluster.membership.set_posture(posture);
     }
 
-    /// Keeps this node out of the cluster, for this reason. Call it before the first step.
+    /// Prevents this node from participating in the cluster because of `fault`. Call before the
+    /// first step.
     pub fn keep_out(&mut self, fault: Fault) {
         self.cluster.membership.keep_out(fault);
     }
 
-    /// Takes over what the store keeps for strict tables. Call it before the first step.
+    /// Loads the persisted Raft state. Call before the first step.
     pub fn keep_strict(&mut self, kept: Kept) -> Vec<Effect> {
         self.strict.keep(io!(self), kept);
         self.run_errands();
         std::mem::take(&mut self.desk.effects)
     }
 
-    /// Whether what the store had for strict tables has turned out to be an older copy.
+    /// Returns whether the persisted Raft state turned out to be rolled back.
     pub fn is_strict_outdated(&self) -> bool {
         self.strict.is_outdated()
     }
 
-    /// Whether strict items can be used here, also while there is no strict table.
+    /// Returns whether the Raft groups can accept requests, even if no strict table exists.
     pub fn has_strict_groups(&self) -> bool {
         self.strict.has_groups()
     }
 
-    /// Whether this node should have copies of a partition's strict items.
+    /// Returns whether the layout assigns this node a replica of the partition's Raft group.
     pub fn holds_strict(&self, partition: Partition) -> bool {
         self.cluster.ring().is_some_and(|ring| {
             let replicas = ring.layout().replicas() as usize;
@@ -238,8 +240,8 @@ impl Machine {
         })
     }
 
-    /// Begins to look how strict tables are in the whole cluster; [`Machine::strict_seen`] has what
-    /// comes of it.
+    /// Starts a cluster-wide status query of the Raft groups. Poll
+    /// [`Machine::strict_status_result`] for the result.
     pub fn look_at_strict(&mut self, now: Now) -> (StrictLook, Vec<Effect>) {
         self.desk.now = now;
         let look = self.strict.look(io!(self));
@@ -247,13 +249,14 @@ impl Machine {
         (look, std::mem::take(&mut self.desk.effects))
     }
 
-    /// The partitions of strict tables that lack something, once this look is over.
+    /// Returns the under-replicated partitions that a status query found, or `None` while it is
+    /// running.
     pub fn strict_seen(&self, look: u64) -> Option<&[Poor]> {
         self.strict.seen(look)
     }
 
-    /// Has the nodes that are left found anew what strict tables cannot go on with since these were
-    /// lost. With none, this node gives that up.
+    /// Starts a forced reconfiguration of the Raft groups that lost their quorum with `lost_nodes`.
+    /// `None` cancels it.
     pub fn recover_strict(&mut self, now: Now, lost: Option<Vec<NodeId>>) -> Vec<Effect> {
         self.desk.now = now;
         self.strict.recover(io!(self), lost);
@@ -261,17 +264,18 @@ impl Machine {
         std::mem::take(&mut self.desk.effects)
     }
 
-    /// The partitions of strict tables that were founded anew; none while that is under way.
+    /// Returns the partitions that were forcibly reconfigured, or `None` while recovery is in
+    /// progress.
     pub fn strict_recovered(&self) -> Option<Vec<Partition>> {
         self.strict.recovered()
     }
 
-    /// The node that leads a partition of strict tables, as far as this one knows.
+    /// Returns the partition's Raft leader, or `None` if it is unknown.
     pub fn strict_leader(&self, partition: Partition) -> Option<NodeId> {
         self.strict.leader(partition)
     }
 
-    /// Has other nodes lead the groups of strict tables, since this one is about to stop.
+    /// Starts transferring Raft leadership to other nodes before shutdown.
     pub fn hand_over(&mut self, now: Now) -> Vec<Effect> {
         self.desk.now = now;
         self.strict.hand_over(io!(self));
@@ -279,18 +283,18 @@ impl Machine {
         std::mem::take(&mut self.desk.effects)
     }
 
-    /// Whether no group of strict tables is led by this node any more.
+    /// Returns whether no Raft group still needs this node as its leader.
     pub fn has_handed_over(&self) -> bool {
         self.strict.may_stop()
     }
 
-    /// Refuses all further requests that other nodes forward.
+    /// Starts draining: rejects all further forwarded requests.
     pub fn drain(&mut self) {
         self.desk.draining = true;
     }
 
-    /// Changes tables or reconcilers, as an operator asks. The machine gossips the change at once;
-    /// the shell persists it before it answers.
+    /// Applies an operator's catalog change and gossips it. The runtime must persist it before
+    /// responding.
     pub fn change_catalog<T>(
         &mut self,
         now: Now,
@@ -299,12 +303,12 @@ impl Machine {
         self.decide(now, |membership| membership.change_catalog(change))
     }
 
-    /// Has this node begin to leave the cluster. The shell persists that before it answers.
+    /// Starts decommissioning this node. The runtime must persist the change before responding.
     pub fn leave(&mut self, now: Now) -> (Result<(), LeaveRefused>, Vec<Effect>) {
         self.decide(now, Membership::leave)
     }
 
-    /// Removes a dead member. The shell persists it before it answers.
+    /// Removes a dead member. The runtime must persist the change before responding.
     pub fn remove(&mut self, now: Now, node: NodeId) -> (Result<(), RemoveRefused>, Vec<Effect>) {
         self.decide(now, |membership| membership.remove(node))
     }

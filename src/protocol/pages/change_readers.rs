@@ -1,15 +1,14 @@
-//! Serves readers of changes: clients that ask this node which items of a table changed.
+//! Serves the change feed of eventual tables.
 //!
-//! The node reads each partition from one of its owners, and asks the owners one after the other;
-//! see [`changes`](crate::changes). The reader's cursor holds the place from which to go on. When
-//! an owner is away or cannot go on, the node reads from another one, from the place where both
-//! were known to be the same.
+//! Each partition is read from one of its primaries, one node at a time; see
+//! [`changes`](crate::changes). The consumer's cursor holds all positions. If a primary is down or
+//! no longer has the changes, the read fails over to another primary at their last sync point.
 //!
-//! A waiting reader costs little: for all readers that wait for a table at one owner, this node
-//! asks that owner regularly whether anything changed.
+//! Long polling is cheap: all consumers that wait on the same table and primary share one periodic
+//! poll.
 //!
-//! Promises: a cursor covers exactly what the reader got; the reader gets what was written since it
-//! began from some owner that has it, or it hears that no owner keeps it any more.
+//! Guarantees: a cursor covers exactly the changes that were delivered. A consumer receives every
+//! write since it subscribed, or an error if no primary retains them.
 
 mod owner_questions;
 
@@ -32,42 +31,42 @@ use super::super::trees::Class;
 use super::showing::Showing;
 use owner_questions::OwnerQuestions;
 
-/// How many readers a node serves at a time, including those that wait: each takes about a kilobyte
-/// while it waits. The node refuses any further reader.
+/// Maximum concurrent change feed consumers per node; more are rejected. A long-polling consumer
+/// takes about 1 KB.
 pub const MAX_READERS: usize = 16_384;
-/// About how many bytes of values a page of changes holds.
+/// Soft limit on the value bytes in a change feed page.
 const MAX_PAGE_BYTES: usize = 4 << 20;
-/// How long the node goes on with a page that has some items while there are more.
+/// Time after which a non-empty page is returned even if more changes are available.
 const MAX_PAGE_MS: u64 = 1_000;
-/// How long a page's modules may take.
+/// Time limit for merging the siblings of all items on a page.
 const FOLDS_MS: u64 = 5_000;
-/// How long the node goes on asking owners that cannot answer yet: an owner begins to keep a
-/// table's changes a moment after it learns of the setting, or after it starts.
+/// How long to retry primaries that are not ready. A primary enables its change log shortly after
+/// it starts or learns of the setting.
 const PATIENCE_MS: u64 = 3_000;
-/// How often it asks them.
+/// Delay between retries when no primary is ready.
 const AGAIN_MS: u64 = 100;
-/// How often the node asks other nodes whether a table has changed for which readers wait.
+/// Interval at which peers are polled for changes on behalf of waiting consumers.
 const PEEK_MS: u64 = 100;
-/// How long such an answer may take before the node asks again.
+/// Time after which an unanswered poll is retried.
 const PEEK_TIMEOUT_MS: u64 = 2_000;
 
-/// The partitions that a reader reads from one node.
+/// The partitions that a consumer reads from one node.
 #[derive(Clone, Debug)]
 struct Part {
     node: NodeId,
     partitions: Partitions,
     from: From,
-    /// When the reader had last read everything that there was.
+    /// When the consumer was last caught up on these partitions.
     seen: Seen,
-    /// Whether the reader has read everything that there is.
+    /// Whether the consumer has reached the end of this node's change log.
     done: bool,
 }
 
-/// What a reader is doing.
+/// The processing stage of a change feed request.
 enum Stage {
-    /// The node has asked an owner for the first part, or the reader waits for its turn.
+    /// A fetch from the first source is in flight or queued.
     Reading,
-    /// No owner could answer: the node asks again after a pause.
+    /// No primary was available, and the fetch will be retried.
     Pausing,
     Waiting,
     Showing(Showing),
@@ -78,23 +77,22 @@ struct Reading {
     ask: ChangesAsk,
     table: Arc<Table>,
     since_us: u64,
-    /// In the order in which they are read.
+    /// The sources, in read order.
     parts: VecDeque<Part>,
-    /// The owners that did not answer for this page, and those that said that they lack what
-    /// follows.
+    /// Primaries that failed or rejected a fetch for this page.
     refused: BTreeSet<NodeId>,
     gone: BTreeSet<NodeId>,
     rows: Vec<Row>,
     bytes: usize,
     stage: Stage,
-    /// When the owner was asked from which the reader reads.
+    /// The time and layout version at which the current fetch started.
     asked: Seen,
     begun_ms: u64,
-    /// When the answer is overdue, or the wait is over.
+    /// When the current backoff, long poll or merge times out.
     due_ms: u64,
 }
 
-/// What a node last answered about a table for which readers wait.
+/// The state of polling one node for changes to one table.
 #[derive(Default)]
 struct Peek {
     said: Option<(u64, Vec<u64>)>,
@@ -102,7 +100,7 @@ struct Peek {
     due_ms: u64,
 }
 
-/// The readers that follow changes through this node.
+/// Tracks the change feed requests that this node is serving.
 #[derive(Default)]
 pub(crate) struct ChangeReaders {
     by_number: BTreeMap<u64, Reading>,
@@ -111,7 +109,7 @@ pub(crate) struct ChangeReaders {
 }
 
 impl ChangeReaders {
-    /// The shell asks for changes.
+    /// Starts building a change feed page, or rejects the request.
     pub fn on_changes(&mut self, io: &mut Io<'_>, request: RequestId, ask: ChangesAsk) {
         let now_ms = io.now.monotonic_ms;
         let table = match io.cluster.table(ask.table) {
@@ -131,7 +129,7 @@ impl ChangeReaders {
             let ring = io.cluster.reading_ring();
             let partitions = ring.map_or(0, |ring| ring.layout().partitions());
             VecDeque::from([Part {
-                // The owners are chosen in the same way as when a node cannot go on.
+                // A placeholder, so that the failover logic selects the primaries.
                 node: NodeId::NOBODY,
                 partitions: (0..partitions).map(Partition).collect(),
                 from,
@@ -176,13 +174,13 @@ impl ChangeReaders {
         self.read_on(io, number);
     }
 
-    /// Asks the next owner, or ends the page.
+    /// Fetches from the next source, starts a long poll, or completes the page.
     fn read_on(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(reading) = self.by_number.get_mut(&number) else {
             return;
         };
         let now_ms = io.now.monotonic_ms;
-        // A reader that begins with further changes needs a place from an owner.
+        // A consumer that starts from now needs a log position from every source first.
         let is_placed = reading.parts.iter().all(|part| part.from != From::Now);
         let is_full = reading.rows.len() >= reading.ask.limit as usize && is_placed
             || reading.bytes >= MAX_PAGE_BYTES
@@ -205,7 +203,7 @@ impl ChangeReaders {
         let class = io.cluster.class_of(reading.ask.table);
         if let Err(refusal) = reading.settle_first(io, class) {
             if is_placed && !reading.rows.is_empty() {
-                // The reader gets what has arrived, and its next page asks for the rest.
+                // Return the changes fetched so far. The next page retries the failed source.
                 return self.show(io, number);
             }
             let is_time = now_ms < reading.begun_ms + PATIENCE_MS && !io.draining;
@@ -240,14 +238,14 @@ impl ChangeReaders {
         self.asking.ask(io, number, node, ask);
     }
 
-    /// Lets the readers ask whose turns have come.
+    /// Resumes queued consumers while there is capacity for more fetches.
     fn go_on(&mut self, io: &mut Io<'_>) {
         while let Some(number) = self.asking.next() {
             self.read_on(io, number);
         }
     }
 
-    /// An owner has answered a question.
+    /// Delivers a primary's response to all consumers that share the fetch.
     pub fn on_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -265,7 +263,8 @@ impl ChangeReaders {
         for (place, number) in readers.into_iter().enumerate() {
             if let Some(reading) = self.by_number.get_mut(&number) {
                 match &answer {
-                    // This reader began at another time than the one that asked, and may need less.
+                    // This consumer subscribed later than the one that started the fetch, so its
+                    // own fetch may succeed.
                     Err(Refusal::ChangesGone) if reading.since_us != since_us => {}
                     Err(refusal) => reading.refuse(from, refusal),
                     Ok(stretch) => reading.take(stretch.clone(), place == 0),
@@ -276,7 +275,7 @@ impl ChangeReaders {
         self.go_on(io);
     }
 
-    /// An owner will not answer a question.
+    /// Fails over all consumers of a fetch that will get no response.
     pub fn on_lost(&mut self, io: &mut Io<'_>, question: u64, node: NodeId) {
         let readers = self.asking.take(question, 0);
         for number in readers.into_iter().flat_map(|(readers, _)| readers) {
@@ -288,7 +287,7 @@ impl ChangeReaders {
         self.go_on(io);
     }
 
-    /// The page is read: a module folds the items that need it.
+    /// Starts rendering the fetched rows, merging siblings where needed.
     fn show(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(reading) = self.by_number.get_mut(&number) else {
             return;
@@ -302,7 +301,7 @@ impl ChangeReaders {
         self.fold(io, number);
     }
 
-    /// Has the next items folded, or answers the reader when all are.
+    /// Submits the next merges, or responds to the consumer once all are done.
     fn fold(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(reading) = self.by_number.get_mut(&number) else {
             return;
@@ -320,7 +319,7 @@ impl ChangeReaders {
         }
     }
 
-    /// A module has folded an item.
+    /// Handles the merge result for one item of a page.
     pub fn on_guest(&mut self, io: &mut Io<'_>, number: u64, place: usize, reply: GuestReply) {
         if let Some(reading) = self.by_number.get_mut(&number)
             && let Stage::Showing(showing) = &mut reading.stage
@@ -336,15 +335,14 @@ impl ChangeReaders {
         }
     }
 
-    /// Ends pages that take too long, and checks whether there are changes for the readers that
-    /// wait.
+    /// Handles timeouts and retries, and polls for changes on behalf of waiting consumers.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         if self.by_number.is_empty() {
             self.peeks.clear();
             return;
         }
         if io.draining {
-            // The readers that wait go on at another node.
+            // End long polls early, so that consumers reconnect to another node.
             let waiting = self.by_number.values_mut();
             let waiting = waiting.filter(|reading| matches!(reading.stage, Stage::Waiting));
             waiting.for_each(|reading| reading.due_ms = 0);
@@ -372,7 +370,7 @@ impl ChangeReaders {
         self.peek(io);
     }
 
-    /// Asks the nodes from which waiting readers read whether their tables have changed.
+    /// Polls the source nodes of all waiting consumers for new changes.
     fn peek(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let waiting = self.by_number.values();
@@ -390,7 +388,7 @@ impl ChangeReaders {
                 continue;
             }
             if peek.is_asked || !(node == io.me || io.cluster.is_up(node)) {
-                // Other owners have what this one had.
+                // The node is unresponsive. Wake its consumers so that they fail over.
                 peek.is_asked = false;
                 self.wake(io, table, node);
                 continue;
@@ -401,7 +399,7 @@ impl ChangeReaders {
         }
     }
 
-    /// A node answers how many changes a table has had there.
+    /// Wakes the waiting consumers if the polled log position changed or the poll failed.
     pub fn on_peeked(
         &mut self,
         io: &mut Io<'_>,
@@ -413,18 +411,19 @@ impl ChangeReaders {
             return;
         };
         peek.is_asked = false;
-        // This node's own log can be asked at every tick.
+        // The local change log is cheap enough to poll on every tick.
         let pause_ms = if node == io.me { 0 } else { PEEK_MS };
         peek.due_ms = io.now.monotonic_ms + pause_ms;
         let says = answer.ok().map(|answer| (answer.reached.log, answer.reached.after));
-        // With the first answer, something may have changed since a reader's last look.
+        // The first response also wakes consumers, since a change may have followed their last
+        // fetch.
         if says.is_none() || peek.said != says {
             peek.said = says;
             self.wake(io, table, node);
         }
     }
 
-    /// The readers that wait for a table at this node look again.
+    /// Restarts the fetch for all consumers that wait for this table on this node.
     fn wake(&mut self, io: &mut Io<'_>, table: TableId, node: NodeId) {
         let waits = |reading: &Reading| {
             let mut parts = reading.parts.iter();
@@ -447,15 +446,15 @@ impl ChangeReaders {
 }
 
 impl Reading {
-    /// Takes an owner's answer. If another reader asked for it (`is_own` is false), the answer may
-    /// be older than this reader's request, so there may be more.
+    /// Adds a fetched batch to the page. If another consumer started the fetch, it may predate this
+    /// request, so the source is not marked as done.
     fn take(&mut self, stretch: Stretch, is_own: bool) {
         for row in stretch.rows {
             self.bytes += row.set.room_bytes();
             self.rows.push(row);
         }
         if let Some(part) = self.parts.front_mut() {
-            // A reader that begins with further changes has read everything so far.
+            // A consumer that starts from now is caught up by definition.
             part.done = stretch.done && is_own || part.from == From::Now;
             if part.done {
                 part.seen = self.asked;
@@ -464,23 +463,24 @@ impl Reading {
         }
     }
 
-    /// An owner did not answer with changes.
+    /// Records that a primary rejected the fetch.
     fn refuse(&mut self, node: NodeId, why: &Refusal) {
         let goes_on = |part: &Part| matches!(part.from, From::After(_));
-        // A reader without a place cannot be too late: this owner does not keep changes yet.
+        // Without a position there is no cursor to expire: the primary has just not enabled its
+        // change log yet.
         if *why == Refusal::ChangesGone && self.parts.front().is_some_and(goes_on) {
             self.gone.insert(node);
         }
         self.refused.insert(node);
     }
 
-    /// The reader's cursor.
+    /// Builds the cursor for the consumer's next page.
     fn cursor(&self) -> Cursor {
         let mut followed: Vec<Followed> = Vec::new();
         for part in &self.parts {
             let reached = match &part.from {
                 From::After(reached) => reached,
-                // The place is in no node's log: the owner that is asked begins with the oldest
+                // The default position matches no log, so the primary starts from its oldest
                 // change.
                 From::Start | From::Now => &Reached::default(),
             };
@@ -491,7 +491,7 @@ impl Reading {
                 }
             });
             match same {
-                // The reader has read everything in both, at different times.
+                // Combine sources on the same log, keeping the earlier position.
                 Some(other) => {
                     other.seen = other.seen.min(part.seen);
                     let all = other.partitions.iter().chain(part.partitions.iter());
@@ -510,8 +510,8 @@ impl Reading {
         Cursor { since_us: self.since_us, followed }
     }
 
-    /// Makes sure that the first part is read from a live owner of its partitions, if necessary
-    /// from another node than before.
+    /// Ensures that the first source is a live primary of its partitions, and otherwise reassigns
+    /// them to other primaries.
     fn settle_first(&mut self, io: &Io<'_>, class: Class) -> Result<(), Refusal> {
         let Some(ring) = io.cluster.reading_ring() else {
             return Err(Refusal::NotReady("no layout is known yet".to_owned()));
@@ -532,8 +532,8 @@ impl Reading {
         for partition in part.partitions.iter() {
             let owners = owners(ring, partition, class);
             let stays = owners.contains(&part.node) && is_there(part.node);
-            // Chooses this node, or the first owner that follows it by id. So a reader needs few
-            // nodes, and the readers of all nodes together use every owner.
+            // Prefer this node, then the next primary by id. Each consumer then uses few nodes, and
+            // the load spreads across all primaries.
             let next = owners.iter().copied().filter(|node| is_there(*node));
             let next = next.min_by_key(|node| node.0.wrapping_sub(io.me.0));
             match next.filter(|_| !stays).or(stays.then_some(part.node)) {
@@ -567,7 +567,7 @@ impl Reading {
     }
 }
 
-/// The time, and the version of the layout by which owners are chosen.
+/// Returns the cluster time and the version of the layout that reads use.
 fn now(io: &Io<'_>) -> Seen {
     let ring = io.cluster.reading_ring();
     Seen { at_us: now_us(io), layout: ring.map_or(0, |ring| ring.layout().version()) }

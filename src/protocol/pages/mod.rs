@@ -1,10 +1,8 @@
-//! Several items at once, a page at a time: for lists, and for work that goes through a whole
-//! table.
+//! Paginated reads of multiple items: scans, range queries and change feeds.
 //!
-//! A page goes through partitions one after the other ([`page`]). In each it reads runs of keys
-//! from r owners and joins them ([`run`]). The sums of a partition's rows ([`sums`]) tell a backup
-//! what it need not read again, and the log of a table's changes tells readers what to read
-//! ([`change_readers`]).
+//! A scan visits partitions in order ([`page`]), and reads each batch of keys from R primaries
+//! ([`range_read`]). Merkle bucket hashes ([`bucket_hashes`]) let incremental backups skip
+//! unchanged data. [`change_feed`] serves change feed consumers.
 
 pub(super) mod change_readers;
 pub(super) mod page;

@@ -1,10 +1,13 @@
-//! Pages of items, for a client, a dry run or a backup.
+//! Coordinates paginated scans for clients, dry runs and backups.
 //!
-//! The caller holds the place from which to go on, and the node keeps nothing between two pages.
-//! Promises: an item is on a page as a GET would have returned it at some moment while the page was
-//! made; deleted items are left out; no item comes twice, because places only move on; a page
-//! without its quorum is refused, never shortened. A page ends early, and perhaps empty, when it
-//! has gone through enough rows. Not promised: a picture of one moment.
+//! The caller holds the cursor, and the node keeps no state between pages.
+//!
+//! Guarantees: each item appears as a GET would have returned it at some time during the request.
+//! Deleted items are omitted, and no item appears twice. A page that misses its quorum is rejected,
+//! never truncated.
+//!
+//! A page can be short or empty once it has scanned enough rows. A scan is not a consistent
+//! snapshot.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,49 +23,47 @@ use super::super::scan::{Ask, KeyRange, Rows};
 use super::run::{JoinedRow, Run, RunState};
 use super::showing::Showing;
 
-/// How many pages a node makes at a time; it refuses any further page. Each page reads some 256 KiB
-/// from each of its owners at once.
+/// Maximum concurrent scan pages per node; more are rejected. Each reads about 256 KiB per primary
+/// at a time.
 pub const MAX_PAGES: usize = 512;
-/// About how many bytes of items all unfinished pages hold. At this limit, pages end with what they
-/// have, and the node refuses new ones.
+/// Soft limit on the bytes buffered by all unfinished pages. At the limit, pages are returned early
+/// and new requests are rejected.
 const MAX_HELD_BYTES: u64 = 256 << 20;
-/// About how many bytes of items a page holds. The last item may exceed it.
+/// Soft limit on the size of a page. The last item may exceed it.
 const MAX_PAGE_BYTES: u64 = 4 << 20;
-/// How many rows a page goes through, including deleted items: reading them takes some tens of
-/// milliseconds.
+/// Maximum rows scanned per page, including tombstones. Reading them takes tens of milliseconds.
 const MAX_PAGE_ROWS: usize = 20_000;
-/// How long the node goes on with a page while there is more, so that the client sees progress.
+/// Time after which a partial page is returned, so that the client sees progress.
 const MAX_PAGE_MS: u64 = 1_000;
-/// How long an owner may take before the node asks another one, too. Reading a run takes a few
-/// milliseconds, and a hundred times as long as one row if the data is not in memory.
+/// Delay before a range read is hedged to another primary. It normally takes a few milliseconds,
+/// but 100 times as long as a point read if the data is not cached.
 const HEDGE_MS: u64 = 250;
 
-/// A page that is being made.
+/// The state of a scan page that is being built.
 struct Making {
     request: RequestId,
     ask: PageAsk,
     table: Arc<Table>,
-    /// The place from which the page goes on, and the range that is left there.
+    /// The current scan position.
     place: Place,
     range: KeyRange,
     run: Option<Run>,
     awaited: Vec<MessageId>,
-    /// The items that were found, in order: one more than the page shows, to know whether more
-    /// follow.
+    /// The items collected so far, in scan order.
     found: Vec<JoinedRow>,
-    /// How many rows the page went through, and how many bytes the found items have.
+    /// Includes tombstones and expired items.
     rows: usize,
     bytes: u64,
     from: Option<NodeId>,
     begun_ms: u64,
     hedge_ms: u64,
     deadline_ms: u64,
-    /// Where the next page begins, once this one is read.
+    /// The start of the next page, set once this page has been read.
     next: Option<Place>,
     showing: Showing,
 }
 
-/// The pages that are being made.
+/// Tracks the scan pages that this node is building.
 #[derive(Default)]
 pub(crate) struct Pages {
     by_number: BTreeMap<u64, Making>,
@@ -70,12 +71,12 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    /// How many pages are being made.
+    /// Returns the number of pages in progress.
     pub fn len(&self) -> usize {
         self.by_number.len()
     }
 
-    /// The shell asks for a page.
+    /// Starts building a scan page, or rejects the request.
     pub fn on_page(&mut self, io: &mut Io<'_>, request: RequestId, ask: PageAsk) {
         let is_full = self.by_number.len() >= MAX_PAGES || self.held_bytes >= MAX_HELD_BYTES;
         let table = match (io.cluster.table(ask.table), io.cluster.readiness(io.now.monotonic_ms)) {
@@ -116,7 +117,8 @@ impl Pages {
         self.begin_run(io, number);
     }
 
-    /// Begins to read a run at the page's place.
+    /// Starts a quorum range read at the current position, or completes the page if no partitions
+    /// remain.
     fn begin_run(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -143,7 +145,8 @@ impl Pages {
         self.go_on(io, number);
     }
 
-    /// Asks the nodes that the run needs, and takes its rows once enough have answered.
+    /// Sends the replica requests that the range read needs, and consumes its rows once the quorum
+    /// is met.
     fn go_on(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -160,7 +163,7 @@ impl Pages {
                 range: making.range.clone(),
                 buckets: making.ask.buckets.clone(),
                 reverse: making.ask.reverse,
-                // One more item shows whether anything follows.
+                // Request one extra item to detect whether there is a next page.
                 limit: (making.ask.limit + 1).saturating_sub(making.found.len() as u32),
                 background: making.ask.background,
                 brief,
@@ -179,7 +182,7 @@ impl Pages {
         }
     }
 
-    /// Takes the rows that arrived, and goes on if the page has room.
+    /// Adds the joined rows to the page, and starts another range read unless the page is full.
     fn take_run(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -201,7 +204,7 @@ impl Pages {
             let is_there = row.until_us.is_none_or(|until_us| until_us > now_us);
             if is_there || making.ask.deleted {
                 if making.found.len() == limit {
-                    // This item begins the next page.
+                    // The page is full, so this item starts the next one.
                     let mut next = making.place.clone();
                     if broken(Variant::CursorSkips) {
                         next.after = Some(key);
@@ -239,7 +242,7 @@ impl Pages {
         self.begin_run(io, number);
     }
 
-    /// The page is read: a module folds the items that need it.
+    /// Starts rendering the collected rows, merging siblings where needed.
     fn show(&mut self, io: &mut Io<'_>, number: u64, next: Option<Place>) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -254,7 +257,7 @@ impl Pages {
         self.fold(io, number);
     }
 
-    /// Has the next items folded, or returns the page when all are.
+    /// Submits the next merges, or returns the page once all are done.
     fn fold(&mut self, io: &mut Io<'_>, number: u64) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -273,7 +276,7 @@ impl Pages {
         }
     }
 
-    /// A module has folded an item.
+    /// Handles the merge result for one item of a page.
     pub fn on_guest(&mut self, io: &mut Io<'_>, number: u64, place: usize, reply: GuestReply) {
         let Some(making) = self.by_number.get_mut(&number) else {
             return;
@@ -282,7 +285,7 @@ impl Pages {
         self.fold(io, number);
     }
 
-    /// An owner has answered.
+    /// Handles a replica's response to a range read.
     pub fn on_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -302,7 +305,7 @@ impl Pages {
         self.go_on(io, number);
     }
 
-    /// An owner will not answer.
+    /// Handles a range read request that will get no response.
     pub fn on_lost(&mut self, io: &mut Io<'_>, number: u64, node: NodeId) {
         let making = self.by_number.get_mut(&number);
         if let Some(run) = making.and_then(|making| making.run.as_mut()) {
@@ -311,7 +314,7 @@ impl Pages {
         self.go_on(io, number);
     }
 
-    /// Asks further nodes where owners are slow, and ends pages whose time is over.
+    /// Hedges slow range reads, and ends pages whose deadline has passed.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let is_due =
@@ -359,7 +362,7 @@ impl Pages {
     }
 }
 
-/// The range that is left to go through at this place.
+/// Returns the key range that remains to be scanned after `position`.
 fn remaining(ask: &PageAsk, place: &Place) -> KeyRange {
     match &place.after {
         Some(after) => ask.range.clone().beyond(after, ask.reverse),

@@ -1,24 +1,22 @@
-//! One run of keys, read from r of its owners and joined, as a machine.
+//! The state machine of a quorum read of one batch of a key range.
 //!
-//! Each owner says how far it went. The run joins items by key, and ends at the smallest of these
-//! places: beyond it one owner may know more than the others, so the run could miss a deletion.
-//! (Compare the short reads of Cassandra's range queries; Riak's coverage queries ask one owner and
-//! miss what it lacks.)
+//! Each replica returns a prefix of the range. The rows are joined by key and truncated to the
+//! shortest prefix, since beyond it a tombstone on one replica could be missed. (Compare
+//! Cassandra's short read protection. Riak's coverage queries read one replica and can miss data.)
 //!
-//! One owner returns its rows, the others only the hashes of their states. Owners whose hashes
-//! differ are asked for their rows, too. If the page needs only hashes, all owners return hashes
-//! first.
+//! One primary returns full rows, and the others only state hashes. On a mismatch, their rows are
+//! fetched too. In a hash-only scan, all primaries return hashes first.
 //!
-//! Promises: the result is joined from at least r of the partition's owners; a node that could not
-//! read does not count. Not promised: a run of items that only stand-ins hold. Stand-ins cannot
-//! tell what is missing, so they do not count, but their rows are joined, too.
+//! Guarantees: the result joins at least R primaries, and a failed read never counts. Rows from
+//! fallbacks are included, but fallbacks do not count towards R because their data is incomplete.
+//! Items stored only on fallbacks can be missed.
 
 use super::super::id::{ItemKey, NodeId};
 use super::super::sabotage::{Variant, broken};
 use super::super::scan::{KeyRange, Row, Rows};
 use super::super::siblings::{SiblingSet, StateHash};
 
-/// What the run knows of one node.
+/// The progress of a range read on one replica.
 #[derive(Debug)]
 enum Known {
     Nothing,
@@ -31,64 +29,64 @@ enum Known {
 struct Owner {
     node: NodeId,
     primary: bool,
-    /// Whether the node was asked for hashes only.
+    /// Whether only hashes were requested from this node.
     brief: bool,
-    /// Whether its hashes differ from another owner's rows, so that its own rows are needed.
+    /// Whether its hashes differ from another replica's, so that its full rows are needed.
     differs: bool,
     known: Known,
 }
 
 impl Owner {
-    /// Whether the node has returned its rows, or is to return them.
+    /// Returns whether this is a primary whose full rows were requested or received.
     fn gives_rows(&self) -> bool {
         self.primary && !self.brief && matches!(self.known, Known::Asked | Known::Rows(_))
     }
 }
 
-/// How far the run has come.
+/// Whether a range read has met its quorum.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum RunState {
     Waiting,
-    /// Enough owners have answered.
+    /// At least R primaries have responded.
     Met,
-    /// Too few owners will answer; this many have.
+    /// The quorum cannot be met. Holds the number of primaries that responded.
     Unmet(u32),
 }
 
-/// A run that is being read.
+/// The coordinator's state for one quorum range read.
 #[derive(Debug)]
 pub(super) struct Run {
     owners: Vec<Owner>,
     r: usize,
-    /// How many more nodes are asked than needed, because some are slow.
+    /// Number of primaries to query beyond R, because of slow responses.
     spare: usize,
-    /// Whether hashes are enough, as long as all owners have the same.
+    /// Whether hashes suffice. Cleared when replicas disagree.
     brief: bool,
 }
 
-/// A row of a run.
+/// One item, joined across the replicas of a range read.
 #[derive(Debug)]
 pub(super) struct JoinedRow {
     pub key: ItemKey,
-    /// The hash of the joined state; none if no owner has this state.
+    /// The state hash; `None` if differing states were joined and it must be recomputed.
     pub state: Option<StateHash>,
-    /// None where the hash is enough.
+    /// The joined state; `None` in a hash-only read.
     pub set: Option<SiblingSet>,
-    /// See [`Row::until_us`].
+    /// When the item stops being readable; see [`ScanRow::visible_until_us`].
     pub until_us: Option<u64>,
 }
 
-/// The result of a run.
+/// The joined result of a quorum range read.
 #[derive(Debug, Default)]
 pub(super) struct Joined {
-    /// In the order of the run, tombstones included.
+    /// The rows in scan order, including tombstones.
     pub rows: Vec<JoinedRow>,
-    /// The last key that the run went through; none when it went through the whole range.
+    /// The last key covered; `None` if the entire range was read.
     pub reached: Option<ItemKey>,
 }
 
 impl Run {
-    /// A run in a partition with this preference list, whose first `n` nodes are its owners.
+    /// Creates a range read. The first `n` nodes of `preference` are the primaries.
     pub fn new(
         preference: &[NodeId],
         n: usize,
@@ -110,19 +108,18 @@ impl Run {
             known: Known::Nothing,
         };
         let mut owners: Vec<Owner> = primaries.iter().map(|node| owner(node, true)).collect();
-        // This node is the cheapest to ask. Nodes that seem down are asked last, but they are
-        // asked.
+        // Prefer the local replica, and try nodes that seem down last.
         owners.sort_by_key(|owner| (owner.node != me, !is_up(owner.node)));
         owners.extend(stand_ins.map(|node| owner(node, false)));
         Run { owners, r, spare: 0, brief: false }
     }
 
-    /// The same run for a page that needs only the hashes of states.
+    /// Makes the read fetch only state hashes, unless the replicas disagree.
     pub fn of_states(self) -> Self {
         Run { brief: true, ..self }
     }
 
-    /// The nodes to ask next, and whether hashes are enough from each.
+    /// Returns the nodes to query next, each with whether to request only hashes.
     pub fn next(&mut self) -> Vec<(NodeId, bool)> {
         let is_hopeful =
             |owner: &&Owner| owner.primary && matches!(owner.known, Known::Asked | Known::Rows(_));
@@ -135,7 +132,8 @@ impl Run {
                 continue;
             }
             asked += usize::from(owner.primary);
-            // Stand-ins hold few items, and most of those are new to the owners.
+            // Fetch full rows from fallbacks: they have few, and the primaries are missing most of
+            // them.
             owner.brief = self.brief || has_rows && owner.primary && !owner.differs;
             has_rows |= owner.primary;
             owner.known = Known::Asked;
@@ -144,8 +142,8 @@ impl Run {
         next
     }
 
-    /// Whether some owners must be asked for their rows, because their hashes differ from those of
-    /// another owner's rows. Call this once enough nodes have answered.
+    /// Marks replicas with mismatching hashes for a full read, and returns whether there are any.
+    /// Call once the quorum is met.
     pub fn differ(&mut self) -> bool {
         if self.brief {
             self.brief = self.has_one_state();
@@ -161,7 +159,7 @@ impl Run {
         let place = owners.position(|owner| {
             !owner.brief && owner.primary && matches!(owner.known, Known::Rows(_))
         });
-        // No owner has returned rows, so those of the first node that answered are compared.
+        // If no primary returned full rows, use the first response as the reference.
         let place = place.unwrap_or_else(|| {
             let known = |owner: &Owner| matches!(owner.known, Known::Rows(_));
             self.owners.iter().position(known).unwrap_or_default()
@@ -189,7 +187,7 @@ impl Run {
         differ
     }
 
-    /// Whether all owners have the same states, and no stand-in has any.
+    /// Returns whether all primaries returned the same hashes and no fallback returned a row.
     fn has_one_state(&self) -> bool {
         let mut known = self.owners.iter().filter_map(|owner| match &owner.known {
             Known::Rows(rows) if owner.primary || !rows.rows.is_empty() => Some((owner, rows)),
@@ -201,7 +199,7 @@ impl Run {
         known.all(|(owner, rows)| owner.primary && agree(first, rows))
     }
 
-    /// A node returned its rows of this range.
+    /// Records a replica's rows. An invalid response counts as a failure.
     pub fn on_rows(&mut self, node: NodeId, range: &KeyRange, reverse: bool, rows: Rows) {
         let known = match is_sound(range, reverse, &rows) {
             true => Known::Rows(rows),
@@ -210,7 +208,7 @@ impl Run {
         self.settle(node, known);
     }
 
-    /// A node cannot answer.
+    /// Records that a replica failed.
     pub fn on_failure(&mut self, node: NodeId) {
         self.settle(node, Known::Failed);
     }
@@ -223,7 +221,7 @@ impl Run {
         }
     }
 
-    /// Some nodes are slow: the run asks one more owner, and does not wait for stand-ins.
+    /// Hedges a slow read: queries one more primary and stops waiting for fallbacks.
     pub fn on_hedge(&mut self) {
         self.spare += 1;
         for owner in self.owners.iter_mut().filter(|owner| !owner.primary) {
@@ -233,7 +231,7 @@ impl Run {
         }
     }
 
-    /// Whether enough owners have answered.
+    /// Returns whether the quorum is met, pending or unattainable.
     pub fn state(&self) -> RunState {
         let count = |of: fn(&Owner) -> bool| self.owners.iter().filter(|owner| of(owner)).count();
         let read = count(|owner| owner.primary && matches!(owner.known, Known::Rows(_)));
@@ -247,14 +245,14 @@ impl Run {
         }
     }
 
-    /// The first node that counted.
+    /// Returns the most preferred node that responded, if any.
     pub fn read_from(&self) -> Option<NodeId> {
         let mut owners = self.owners.iter();
         let owner = owners.find(|owner| matches!(owner.known, Known::Rows(_)));
         owner.map(|owner| owner.node)
     }
 
-    /// Joins the answers, up to the place that all of them reached.
+    /// Joins the responses, up to the last key that all of them cover.
     pub fn join(self, reverse: bool) -> Joined {
         let comes_before = |one: &ItemKey, other: &ItemKey| match reverse {
             false => one < other,
@@ -273,7 +271,7 @@ impl Run {
                     let least = comes_before(&one, &other) != broken(Variant::ShortRead);
                     Some(if least { one } else { other })
                 }
-                // One of them went through the whole range.
+                // One of the two responses covers the entire range.
                 (_, _) if !is_first && broken(Variant::ShortRead) => None,
                 (one, other) => one.or(other),
             };
@@ -291,18 +289,18 @@ impl Run {
     }
 }
 
-/// Whether two owners have the same items as far as both went.
+/// Returns whether two responses have the same keys and hashes in the range that both cover.
 fn agree(one: &Rows, other: &Rows) -> bool {
     let is_same = |(one, other): (&Row, &Row)| one.key == other.key && one.state == other.state;
     let both = one.rows.len().min(other.rows.len());
     let ends_early = |less: &Rows| less.rows.len() > both || !less.done;
-    // An owner that went through the whole range and has fewer items lacks some that the other has.
+    // A replica that finished the range with fewer rows is missing some.
     let is_whole = one.rows.len() == other.rows.len() || ends_early(one) && ends_early(other);
     is_whole && one.rows.iter().zip(&other.rows).all(is_same)
 }
 
-/// Whether an answer lies in the range, is in order, and moves on. A peer's answer must not send a
-/// page round in circles.
+/// Returns whether a response is sorted, within the range and makes progress, so that a faulty peer
+/// cannot make a scan loop.
 fn is_sound(range: &KeyRange, reverse: bool, answer: &Rows) -> bool {
     let rows = &answer.rows;
     let in_order = rows.is_sorted_by(|one, next| match reverse {
@@ -313,7 +311,7 @@ fn is_sound(range: &KeyRange, reverse: bool, answer: &Rows) -> bool {
     in_order && in_range && (answer.done || !rows.is_empty())
 }
 
-/// Joins two lists of rows that are in the same order.
+/// Merge-joins two sorted lists of rows, syncing the states of equal keys.
 fn merge(
     mine: Vec<JoinedRow>,
     theirs: Vec<Row>,

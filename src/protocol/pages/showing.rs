@@ -1,8 +1,7 @@
-//! Shows clients several items that were read, as they are or folded by their table's module, a few
-//! at a time.
+//! Renders the items of a scan or change feed page, merging siblings with bounded concurrency.
 //!
-//! Promises: each item is shown as a GET of it would have shown it; an item that no module folds in
-//! time is shown as it is, with the reason.
+//! Each item is rendered as for a GET. If a merge times out, the siblings are returned unmerged,
+//! with the reason.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,21 +13,21 @@ use super::super::item::show::{Shown, folded, show};
 use super::super::message::Response;
 use super::super::siblings::{SiblingSet, StateHash};
 
-/// How many items of a page are folded at a time: enough for the threads of a small
-/// machine, and few enough to leave room for other requests in the modules' queue.
+/// Maximum concurrent merges per page: enough to use a small host's threads, without filling the
+/// module queue.
 const MAX_FOLDS: usize = 8;
 
-/// Items on their way to a client.
+/// Builds the responses for the items of one page.
 #[derive(Default)]
 pub(super) struct Showing {
     shown: Vec<PageItem>,
-    /// The items that a module has yet to fold, and those that it is folding.
+    /// Merges that have not been submitted yet, with their item indexes.
     to_fold: VecDeque<(usize, SiblingSet, Box<GuestRequest>)>,
     folding: BTreeMap<usize, SiblingSet>,
 }
 
 impl Showing {
-    /// Adds an item. With `raw`, its siblings are shown as they are.
+    /// Adds an item to the page. With `raw`, its siblings are not merged.
     pub fn add(
         &mut self,
         io: &Io<'_>,
@@ -46,15 +45,15 @@ impl Showing {
             Shown::Told(response) => response,
             Shown::Fold(set, request) => {
                 self.to_fold.push_back((self.shown.len(), set, request));
-                // The module's result replaces this later.
+                // A placeholder until the merge result arrives.
                 Response::Absent { context: None }
             }
         };
         self.shown.push(PageItem { key, written_at_us, state, response, expired });
     }
 
-    /// Has the next items folded, and returns whether all are. `job` makes the job that waits for
-    /// the module's answer, from the item's place.
+    /// Submits queued merges up to the concurrency limit, and returns whether all are done. `job`
+    /// maps an item index to the job that routes its result.
     pub fn fold(&mut self, io: &mut Io<'_>, job: impl Fn(usize) -> Job) -> bool {
         while self.folding.len() < MAX_FOLDS
             && let Some((place, set, request)) = self.to_fold.pop_front()
@@ -66,7 +65,7 @@ impl Showing {
         self.folding.is_empty()
     }
 
-    /// A module has folded an item.
+    /// Stores the merge result for the item at `index`.
     pub fn on_guest(&mut self, io: &Io<'_>, table: &Table, place: usize, reply: GuestReply) {
         if let Some(set) = self.folding.remove(&place) {
             let response = folded(table, set, reply, io.shared_us());
@@ -76,7 +75,7 @@ impl Showing {
         }
     }
 
-    /// The time is over: items that are not folded are shown as they are.
+    /// Fails all outstanding merges, so that those items are returned as siblings.
     pub fn give_up(&mut self, io: &Io<'_>, table: &Table) {
         let waiting = std::mem::take(&mut self.to_fold).into_iter();
         self.folding.extend(waiting.map(|(place, set, _)| (place, set)));
@@ -86,7 +85,7 @@ impl Showing {
         }
     }
 
-    /// The items, once all are folded.
+    /// Takes the rendered items. Call once all merges are done.
     pub fn take(&mut self) -> Vec<PageItem> {
         std::mem::take(&mut self.shown)
     }

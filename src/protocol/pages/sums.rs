@@ -1,11 +1,12 @@
-//! The sums of a partition's rows, on which several owners agree. A backup uses them to find what
-//! changed since its last run without reading the rest.
+//! Quorum reads of a partition's Merkle bucket hashes. Incremental backups use them to skip
+//! unchanged buckets.
 //!
-//! This node's Merkle tree has a sum for each bucket of the partition, and the other owners say
-//! which of these differ from theirs. Promises: a sum that is not unsure is that of at least r
-//! owners; a backup that finds the same sum later has missed none of their writes. Only an owner
-//! can answer, and only once it has built its trees: any other node refuses, and the backup can
-//! read the partition instead.
+//! This node sends its bucket hashes to other primaries, which report the ones that differ. Every
+//! hash not marked as divergent is shared by at least R primaries, so a backup that later sees the
+//! same hash has missed none of their writes.
+//!
+//! Only a primary whose trees are built can serve the request. Other nodes reject it, and the
+//! backup scans the partition instead.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,21 +18,19 @@ use super::super::merkle::{FANOUT, Sum};
 use super::super::message::Refusal;
 use super::super::trees::Trees;
 
-/// How many questions for sums a node answers at a time; it refuses any further one. Each holds 64
-/// KiB at most.
+/// Maximum concurrent bucket hash queries per node; more are rejected. Each holds at most 64 KiB.
 const MAX_MAKING: usize = 256;
 
 struct Making {
     request: RequestId,
     sums: Vec<Sum>,
     unsure: BTreeSet<u32>,
-    /// How many answers of owners are still to come.
     open: usize,
     r: u32,
     deadline_ms: u64,
 }
 
-/// The questions for sums that the node is answering.
+/// The bucket hash queries in progress on this node.
 #[derive(Default)]
 pub(crate) struct SumReaders(BTreeMap<u64, Making>);
 
@@ -40,7 +39,7 @@ fn tell(io: &mut Io<'_>, request: RequestId, sums: Result<Sums, Refusal>) {
 }
 
 impl SumReaders {
-    /// The shell asks for the sums of a partition.
+    /// Starts comparing the partition's bucket hashes with R - 1 other primaries.
     pub fn on_sums(&mut self, io: &mut Io<'_>, trees: &Trees, request: RequestId, ask: &SumsAsk) {
         let class = io.cluster.class_of(ask.table);
         let preference = io.cluster.reading_ring().map_or(&[][..], |ring| {
@@ -95,7 +94,7 @@ impl SumReaders {
         self.settle(io, number);
     }
 
-    /// An owner has compared some sums.
+    /// Records the buckets that a primary reported as different.
     pub fn on_answer(&mut self, io: &mut Io<'_>, number: u64, answer: Answered) {
         let Some(making) = self.0.get_mut(&number) else {
             return;
@@ -110,7 +109,7 @@ impl SumReaders {
         }
     }
 
-    /// An owner will not answer.
+    /// Fails the query because a primary did not respond.
     pub fn on_lost(&mut self, io: &mut Io<'_>, number: u64) {
         if let Some(making) = self.0.remove(&number) {
             let refusal = Refusal::unmet(making.r, making.r - 1, false);
@@ -118,7 +117,7 @@ impl SumReaders {
         }
     }
 
-    /// Gives up on questions that take too long.
+    /// Fails queries whose deadline has passed.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let late = self.0.iter().filter(|(_, making)| now_ms >= making.deadline_ms);
@@ -146,7 +145,7 @@ mod tests {
     use crate::io::alone::Alone;
     use crate::siblings::StateHash;
 
-    /// The answer that the shell gets.
+    /// Returns the response that the query emitted as an effect.
     fn told(alone: &mut Alone) -> Result<Sums, Refusal> {
         let effects = std::mem::take(&mut alone.desk.effects);
         let mut told = effects.into_iter().filter_map(|effect| match effect {

@@ -1,11 +1,12 @@
-//! Writes to one group of owners, and to several at once; a simple record of what happened checks
-//! them.
+//! Tests write coordination with one replica set and with overlapping layouts, including a property
+//! test against a reference model.
 
 use proptest::prelude::*;
 
 use super::*;
 
-/// A write that node 1 coordinates. Nodes 1 to 3 are its owners, the others can stand in.
+/// Creates a write coordinated by node 1. Nodes 1 to 3 are the primaries, and the rest are
+/// fallbacks.
 fn put(nodes: u64, w: usize, strict: bool, down: &[u64]) -> (Put, Vec<NodeId>) {
     let preference: Vec<NodeId> = (1..=nodes).map(NodeId).collect();
     let (primaries, others) = preference.split_at(3);
@@ -51,12 +52,12 @@ fn a_dead_primary_is_replaced_by_the_next_fallback_with_a_hint() {
 
 #[test]
 fn where_no_fallback_is_left_the_coordinator_keeps_the_hint() {
-    // If the owners are known to be down beforehand, the hint is in the same transaction as the
-    // write.
+    // If the primaries are already known to be down, the hints are stored in the same transaction
+    // as the write.
     let (mut known, hints_here) = put(3, 1, false, &[2, 3]);
     assert_eq!(hints_here, [NodeId(2), NodeId(3)]);
     assert_eq!(known.on_stored(), [PutAction::Answer]);
-    // If they turn out to be down, the hint follows the write.
+    // If the primaries fail during the write, the hints are stored afterwards.
     let (mut found, _) = put(3, 1, false, &[]);
     found.on_stored();
     assert_eq!(found.on_failure(NodeId(2)), [hint(2)]);
@@ -139,18 +140,18 @@ fn who_is_in_both_layouts_counts_in_both_and_so_does_who_stands_in_for_it() {
 
 #[test]
 fn a_smaller_layout_of_the_past_gives_what_it_has() {
-    // A cluster that forms: its founder held everything, and w is 2.
+    // A newly formed cluster: the bootstrap node was the only replica, and W is 2.
     let groups = [nodes(&[1, 2, 3]), nodes(&[1])];
     let (mut put, _) = Put::new(&groups, [], 2, false, NodeId(1), |_| true);
     put.on_stored();
     assert_eq!(put.on_ack(NodeId(3)), [PutAction::Answer]);
-    // But the latest layout must always have its W nodes.
+    // The quorum of the newest layout is never capped.
     let groups = [nodes(&[1]), nodes(&[1, 2, 3])];
     let (mut put, _) = Put::new(&groups, [], 2, false, NodeId(1), |_| true);
     assert!(put.on_stored().contains(&PutAction::Unmet { got: 1 }));
 }
 
-/// What happens to a write under way.
+/// An event that affects a write in flight.
 #[derive(Clone, Copy, Debug)]
 enum Event {
     Ack(prop::sample::Index),
@@ -166,7 +167,7 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A simple record of which nodes hold the write, and for which owner.
+/// Reference model that tracks which nodes hold a write, and on behalf of which primary.
 struct Book {
     groups: Vec<Vec<NodeId>>,
     w: usize,
@@ -179,7 +180,7 @@ struct Book {
 }
 
 impl Book {
-    /// Whether every group has what it needs, if these nodes hold the write.
+    /// Returns whether every replica set has its write quorum if `holders` have the write.
     fn is_met(&self, holders: &[(NodeId, Option<NodeId>)]) -> bool {
         self.groups.iter().enumerate().all(|(number, group)| {
             let counts = |node: NodeId, stands_for: Option<NodeId>| {
@@ -230,8 +231,8 @@ impl Book {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4_000, ..ProptestConfig::default() })]
 
-    /// Whatever the layouts are and whatever happens, the client gets one answer, which is true,
-    /// and every node that should have the write gets it or is named by a hint.
+    /// For any layouts and events, the client gets exactly one correct response, and every primary
+    /// either stores the write or has a hint.
     #[test]
     fn no_primary_of_any_group_is_forgotten(
         groups in prop::collection::vec(prop::sample::subsequence((1..=8).collect::<Vec<u64>>(), 1..5), 1..4),
@@ -272,7 +273,7 @@ proptest! {
                     put.on_failure(deed.0)
                 }
             };
-            // A node that failed may get the write again; the record forgets the failure.
+            // The model does not track failures, so a failed node may be retried.
             book.note(actions)?;
             prop_assert_eq!(put.is_finished(), book.under_way.is_empty());
         }

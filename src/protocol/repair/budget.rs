@@ -1,115 +1,117 @@
-//! How much of a node's time goes to work for which no client waits.
+//! Throttles background work so that client requests take priority.
 //!
-//! Storing rows from peers, reading rows for peers, deriving leaves, delivering hints and handing
-//! over strays all spend one allowance of time. Promises: while the node serves clients, it begins
-//! such work in small steps, one after the other, and rests after each step in proportion to its
-//! cost, so that such work gets its percentage of the time; a store that is slow, because of
-//! clients or otherwise, is left alone for longer, up to `MOST_TIMES` as long; a node that no
-//! client uses does not rest at all; however busy a node is, it begins a step every `MAX_REST_MS`
-//! at the latest, so that repair always comes to an end.
+//! Storing rows from peers, reading rows for peers, building Merkle trees, hinted handoff and
+//! handoff of misplaced rows all draw on one time budget.
 //!
-//! The idea is that of the cost-based vacuum delay in PostgreSQL, with measured time instead of
-//! counted pages.
+//! Guarantees:
+//!
+//! - Under client load, background work runs in small sequential steps. Each step is followed by a
+//!   delay proportional to its cost, so that the work gets its configured percentage of time.
+//! - A slow store gets longer delays, up to `MAX_COST_FACTOR` times as long, whatever the cause.
+//! - A node without client load is not throttled.
+//! - A step starts at least every `MAX_DELAY_MS` under any load, so repair always finishes.
+//!
+//! The design follows PostgreSQL's cost-based vacuum delay, but measures time instead of counting
+//! pages.
 
 use std::collections::VecDeque;
 
 use super::super::exchange::MAX_BATCH_BYTES;
 
-/// The default share of the store's time that such work gets while clients send requests without a
-/// pause. The aim is that it makes the clients' 99th percentile at most a fifth longer;
-/// docs/performance.md says how far that is reached.
+/// Default percentage of store time for background work under continuous client load. The goal is
+/// to raise client p99 latency by at most 20%; docs/performance.md has the measurements.
 pub const DEFAULT_BACKGROUND_PERCENT: u32 = 20;
-/// The longest rest for one step. With 64 rows a step, an overloaded store still takes in some
-/// three hundred rows a second.
+/// Maximum delay after one step. At 64 rows per step, an overloaded store still ingests about 300
+/// rows per second.
 const MAX_REST_MS: u64 = 200;
-/// How much unused time the node may use later: that between two ticks, when most steps begin.
+/// Maximum unused budget that carries over: one tick interval, because most steps start on a tick.
 const MAX_CREDIT_US: u64 = 10_000;
-/// The last step of a kind has a weight of one in this many in the estimate of the kind's cost.
+/// The latest step has weight 1/N in the moving average of its task's cost.
 const COST_MEMORY: u64 = 8;
-/// What a step costs an otherwise idle store, apart from its items: the store wakes up, and a
-/// transaction begins and ends.
+/// Fixed cost of a step on an idle store: waking the store, and starting and committing a
+/// transaction.
 const STEP_US: u64 = 100;
-/// About how many bytes of values a store reads or writes in a microsecond.
+/// Approximate store read/write throughput, in value bytes per microsecond.
 const BYTES_PER_US: u64 = 100;
-/// A step that took longer than this many times its cost spent most of the time waiting, mostly for
-/// clients' commits. That is no work that needs a rest, and resting for it would starve steps of a
-/// row or two.
+/// Caps the charge for a step at this multiple of its nominal cost. A step that takes longer was
+/// mostly waiting, usually for client commits, and charging for that would starve steps of one or
+/// two rows.
 const MOST_TIMES: u64 = 4;
-/// The last tick has a weight of one in this many in the pressure, so that a pause of clients shows
-/// after a tenth of a second or two.
+/// The latest tick has weight 1/N in the moving average of the load, so a pause in client traffic
+/// shows after 100 to 200 ms.
 const PRESSURE_MEMORY: u64 = 16;
-/// About how many bytes of values the node reads for a peer at once while it serves clients: some
-/// seventy ordinary rows, which take a millisecond.
+/// Approximate value bytes per batch read for a peer under client load: about 70 typical rows, or
+/// one millisecond.
 const POLITE_BATCH_BYTES: usize = 64 << 10;
-/// What one item of a restore costs in microseconds: commits on three nodes, and the time that
-/// clients wait for them. With half of it, the clients' p99 was 1.4 times as long.
+/// Cost of restoring one item, in microseconds: commits on three nodes, plus the time that clients
+/// wait for them. With half this value, client p99 latency was 1.4 times as high.
 const RESTORED_ITEM_US: u64 = 2_000;
-/// The full pressure: clients sent requests between any two ticks.
+/// Fixed-point load value that means requests arrived in every tick interval.
 const WHOLE: u64 = 1_000;
 
-/// Kinds of work, each with a cost of its own.
+/// The kinds of background work. Each has its own cost estimate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Chore {
-    /// Rows that peers sent are stored.
+    /// Storing rows received from peers.
     TakingIn,
-    /// Rows are read for a peer.
+    /// Reading rows for a peer.
     Reading,
-    /// Rows are read for a page that no client waits for, such as a backup's.
+    /// Reading rows for a low-priority scan, such as a backup.
     Paging,
-    /// Leaves are derived from rows.
+    /// Computing Merkle leaves from rows.
     TreeBuilder,
-    /// A batch of hints goes to its target.
+    /// Delivering a batch of hints to its target node.
     Hinting,
-    /// A batch of strays is offered to its owners.
+    /// Offering a batch of misplaced rows to their primaries.
     Sweeping,
-    /// The owners vote about tombstones.
+    /// Voting on and removing tombstones or expired items.
     Reaper,
 }
 
 const KINDS: usize = Chore::Reaper as usize + 1;
 
-/// What one item costs in microseconds, by kind. The cost of storing a row comes from profiles of
-/// whole nodes on one core; the costs of reading and sweeping are estimates from those. A page, a
-/// leaf and a hint cost more than the store's time: other nodes work on them, too, and wait for the
-/// writer. With a seventh of a hint's price, the clients' p99 was half as long again. Errors in
-/// these numbers have bounded effects: the time of a step counts from one to `MOST_TIMES` the
-/// price.
+/// Nominal cost per item in microseconds, indexed by `BackgroundTask`.
+///
+/// The ingest cost comes from profiling nodes on one core; the costs of peer reads and misplaced
+/// row handoff are estimated from it. Scans, leaves and hints are charged more than their store
+/// time, because other nodes also work on them and wait for the writer. With a seventh of the hint
+/// cost, client p99 latency was 50% higher. Errors here have a bounded effect: a step is charged
+/// its measured time, clamped to between 1 and `MAX_COST_FACTOR` times the nominal cost.
 const ITEM_US: [u64; KINDS] = [25, 10, 100, 25, 300, 10, 5];
 
-/// What a step of this kind costs an otherwise idle store.
+/// Returns the expected cost of a background step on an otherwise idle store.
 fn price_us(chore: Chore, items: usize, bytes: u64) -> u64 {
     let items_us = (items as u64).saturating_mul(ITEM_US[chore as usize]);
     (STEP_US + bytes / BYTES_PER_US).saturating_add(items_us)
 }
 
-/// When a step began and ended.
+/// Start and end time of a background step.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Took {
     pub begun_ms: u64,
     pub now_ms: u64,
 }
 
-/// The allowance of one node.
+/// A node's time budget for background work.
 #[derive(Debug)]
 pub(crate) struct Budget {
-    /// Whether a request of a client or of a coordinator arrived since the last tick.
+    /// Whether a client or coordinator request arrived since the last tick.
     asked: bool,
-    /// The same, without the writes of restores.
+    /// Whether a request other than a restore write arrived since the last tick.
     served: bool,
-    /// The share of the last ticks before which a request other than a restore's arrived, in parts
-    /// of `WHOLE`.
+    /// Moving average of the fraction of ticks with a non-restore request, scaled to `FULL_LOAD`.
     serving: u64,
-    /// The share of the last ticks before which any request arrived, in parts of `WHOLE`.
+    /// Moving average of the fraction of ticks with any request, scaled to `FULL_LOAD`.
     pressure: u64,
-    /// The share of time for such work while clients send requests without a pause.
+    /// Percentage of time for background work under continuous client load.
     percent: u64,
-    /// When the next step may begin.
+    /// Earliest monotonic time at which the next step may start.
     free_us: u64,
-    /// The estimated cost of a step of each kind.
+    /// Estimated cost of one step, per task kind.
     cost_us: [u64; KINDS],
-    /// The kinds that wait for their turn, each once.
+    /// FIFO queue of the tasks that wait to run a step, without duplicates.
     line: VecDeque<Chore>,
-    /// The kinds that have asked since the last tick.
+    /// Whether each task has called `may_start_step` since the last tick.
     asks: [bool; KINDS],
 }
 
@@ -130,31 +132,32 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Sets the share of time, from 1 to 100.
+    /// Sets the percentage of time for background work. Panics unless it is 1 to 100.
     pub fn set_percent(&mut self, percent: u32) {
         assert!((1..=100).contains(&percent), "work that never ends");
         self.percent = percent.into();
     }
 
-    /// A client sent a request, or another node did for a client.
+    /// Records a request from a client, or from another node on behalf of a client.
     pub fn on_request(&mut self) {
         self.asked = true;
     }
 
-    /// A client sent a request other than a restore, or another node reads for such a request.
+    /// Records a client request other than a restore, or a peer's read on behalf of such a request.
     pub fn on_client(&mut self) {
         self.asked = true;
         self.served = true;
     }
 
-    /// How long the shell rests after it restored this many items, in milliseconds: not at all
-    /// while no other client uses this node.
+    /// Returns how many milliseconds the runtime should sleep after restoring `items` items.
+    /// Returns 0 if no other client uses this node.
     pub fn rest_after_restoring_ms(&self, items: usize) -> u64 {
         let work_us = RESTORED_ITEM_US * items as u64;
         work_us * (100 - self.percent) / self.percent * self.serving / WHOLE / 1_000
     }
 
-    /// Time passed, some milliseconds since the last call.
+    /// Updates the load averages and dequeues tasks that stopped polling. Called every few
+    /// milliseconds.
     pub fn on_tick(&mut self) {
         let share = |was: bool| if was { WHOLE } else { 0 };
         let latest = share(std::mem::take(&mut self.asked));
@@ -162,27 +165,27 @@ impl Budget {
         self.serving = (self.serving * (PRESSURE_MEMORY - 1) + served) / PRESSURE_MEMORY;
         let asks = std::mem::take(&mut self.asks);
         self.line.retain(|chore| asks[*chore as usize]);
-        // This is rounded down, so that the pressure can reach zero.
+        // The division rounds down, so that the load can decay to zero.
         self.pressure = (self.pressure * (PRESSURE_MEMORY - 1) + latest) / PRESSURE_MEMORY;
     }
 
-    /// Whether clients use this node, so that work comes in small steps.
+    /// Returns whether there is recent client load, in which case background work is throttled.
     pub fn is_pressed(&self) -> bool {
         self.pressure > 0
     }
 
-    /// Chooses the size of a step: `pressed` while clients use this node, otherwise `alone`.
+    /// Returns `throttled_size` under client load and `idle_size` otherwise.
     pub fn step_size(&self, alone: usize, pressed: usize) -> usize {
         if self.is_pressed() { pressed } else { alone }
     }
 
-    /// About how many bytes of values the node reads for a peer at once.
+    /// Returns the approximate limit on value bytes per batch read for a peer.
     pub fn batch_bytes(&self) -> usize {
         self.step_size(MAX_BATCH_BYTES, POLITE_BATCH_BYTES)
     }
 
-    /// Whether a step of this kind may begin. A kind that has to wait gets its turn before kinds
-    /// that ask later, as long as it asks at every tick.
+    /// Returns whether `task` may start a step now. Tasks that must wait are served in FIFO order,
+    /// provided that they poll on every tick.
     pub fn may_begin(&mut self, chore: Chore, now_ms: u64) -> bool {
         if !self.is_pressed() {
             return true;
@@ -200,7 +203,7 @@ impl Budget {
         false
     }
 
-    /// A step begins, and is charged the estimated cost of its kind.
+    /// Charges the budget the estimated cost of a step that starts now.
     pub fn begin(&mut self, chore: Chore, now_ms: u64) {
         let now_us = now_ms.saturating_mul(1_000);
         let rest_us = self.with_rest(self.cost_us[chore as usize]);
@@ -212,9 +215,9 @@ impl Budget {
             .min(now_us.saturating_add(MAX_REST_MS * 1_000));
     }
 
-    /// A step is done, with this many items and bytes. It is charged what it cost beyond the
-    /// estimate, or gets back the rest. This counts only while steps run one after the other: the
-    /// durations of steps that run at the same time say little about any of them.
+    /// Charges or refunds the difference between a finished step's actual and estimated cost, and
+    /// updates the estimate. Does nothing without client load: steps then run concurrently, so
+    /// their durations are not meaningful.
     pub fn on_done(&mut self, chore: Chore, items: usize, bytes: u64, took: Took) {
         if !self.is_pressed() {
             return;
@@ -232,7 +235,7 @@ impl Budget {
             (thought_us * (COST_MEMORY - 1)).saturating_add(cost_us) / COST_MEMORY;
     }
 
-    /// This much work, and the rest that belongs to it.
+    /// Returns `work_us` plus the throttling delay that it incurs at the current load.
     fn with_rest(&self, work_us: u64) -> u64 {
         let rest_us = work_us.saturating_mul(100 - self.percent) / self.percent;
         work_us.saturating_add(rest_us * self.pressure / WHOLE)
@@ -247,7 +250,7 @@ mod tests {
         Took { begun_ms: now_ms - ms, now_ms }
     }
 
-    /// The budget of a node to which clients send requests without a pause.
+    /// Returns the budget of a node under continuous client load.
     fn pressed(percent: u32) -> Budget {
         let mut budget = Budget::default();
         budget.set_percent(percent);
@@ -258,8 +261,8 @@ mod tests {
         budget
     }
 
-    /// How many steps begin one after the other within ten seconds of requests, if each is about
-    /// `rows` rows and takes `took_ms`.
+    /// Counts the sequential steps that start during ten seconds of client load, if each handles
+    /// `rows` rows and takes `step_duration_ms`.
     fn steps(percent: u32, rows: usize, took_ms: u64) -> u64 {
         let mut budget = pressed(percent);
         let mut begun = 0;
@@ -287,13 +290,13 @@ mod tests {
 
     #[test]
     fn clients_that_ask_all_the_time_leave_a_share_of_time() {
-        // A step of 5 ms and a rest of 20: 400 in ten seconds.
+        // A 5 ms step plus a 20 ms delay gives 400 steps in ten seconds.
         let begun = steps(20, 100, 5);
         assert!((380..=440).contains(&begun), "{begun}");
         // A store that takes twice as long gets half as many steps.
         let slow = steps(20, 100, 10);
         assert!((190..=220).contains(&slow), "{slow}");
-        // With half of the time, and with all of it.
+        // Budgets of 50% and 100% allow proportionally more steps.
         let half = steps(50, 100, 5);
         assert!((950..=1_050).contains(&half), "{half}");
         let all = steps(100, 100, 5);
@@ -302,11 +305,11 @@ mod tests {
 
     #[test]
     fn time_spent_waiting_is_not_charged() {
-        // Two rows cost 150 us. That they took 10 ms is due to clients; charged as work, there
-        // would be only one step in 50 ms.
+        // Two rows cost 150 us; the rest of the 10 ms is contention with clients. Charging all of
+        // it would allow only one step per 50 ms.
         let begun = steps(20, 2, 10);
         assert!(begun >= 900, "{begun}");
-        // Many rows are work even if they took no measurable time.
+        // A large batch is charged its nominal cost even if it took no measurable time.
         let quick = steps(20, 400, 0);
         assert!(quick <= 220, "{quick}");
     }
@@ -362,7 +365,7 @@ mod tests {
             budget.on_client();
             budget.on_tick();
         }
-        // 20 ms of work are a fifth of the time.
+        // With a 20% budget, 20 ms of work incurs an 80 ms delay.
         let rest_ms = budget.rest_after_restoring_ms(10);
         assert!((78..=80).contains(&rest_ms), "{rest_ms}");
     }
@@ -405,7 +408,7 @@ mod tests {
             let now_ms = 100_000 + tick * 10;
             budget.on_request();
             budget.on_tick();
-            // The first kind always asks first; the last kind stops asking after a while.
+            // The first task always polls first; the last task stops polling after 100 ticks.
             for chore in [Chore::TreeBuilder, Chore::TakingIn, Chore::Reaper] {
                 let gone = chore == Chore::Reaper && tick > 100;
                 if !gone && budget.may_begin(chore, now_ms) {

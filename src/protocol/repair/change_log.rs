@@ -1,10 +1,11 @@
-//! Keeps which items changed, for tables that ask for it; see [`changes`](crate::changes).
+//! Manages the change log of tables that have a change feed; see [`changes`](crate::changes).
 //!
-//! The store writes each change down with its row. This part tells it which tables' changes to keep
-//! and for how long, and notes how far the logs of other owners had come when trees were the same.
+//! The store logs each change together with its row. This module configures which tables are logged
+//! and their retention periods. It also records sync points: the log positions of this node and
+//! another replica at a time when their Merkle trees matched.
 //!
-//! Promises: the store learns of a table's setting before it is asked for the table's changes;
-//! where no table keeps changes, the store is asked only once.
+//! Guarantees: the store receives a table's retention setting before any request for that table's
+//! changes. If no table has a change feed, the store gets only one request.
 
 use std::collections::BTreeMap;
 
@@ -15,15 +16,17 @@ use super::super::io::{Io, Job};
 use super::super::message::MessageId;
 use super::super::trees::Class;
 
-/// How often the store forgets old changes: a few at a time, so that no write waits long for it.
+/// Interval at which the store prunes old changes. Frequent small batches avoid blocking writes for
+/// long.
 const INTERVAL_MS: u64 = 1_000;
-/// The time for which changes are kept has this many periods. The store keeps places of another log
-/// for each period.
+/// Number of periods into which the retention time is divided. The store keeps peers' log positions
+/// per period.
 const PERIODS: u64 = 16;
-/// How many places of other logs this part remembers. It notes a forgotten one once more.
+/// Maximum number of cached sync points. An evicted sync point is simply written to the store
+/// again.
 const MAX_NOTED: usize = 1 << 18;
 
-/// The members' shared time, or this node's own while that is unknown.
+/// Returns the cluster time, or the local wall clock while the cluster time is unknown.
 pub(crate) fn now_us(io: &Io<'_>) -> u64 {
     match io.shared_us() {
         0 => io.now.wall_us,
@@ -31,28 +34,29 @@ pub(crate) fn now_us(io: &Io<'_>) -> u64 {
     }
 }
 
-/// What this part has the store keep.
+/// Tracks the change log retention settings and sync points that were sent to the store.
 #[derive(Default)]
 pub(crate) struct ChangeLog {
-    /// The tables of which the store was told, and for how many microseconds it keeps their
-    /// changes; none before it was asked.
+    /// Retention per table in microseconds, as last sent to the store. `None` before the first
+    /// request and after a failure.
     told: Option<Vec<(TableId, u64)>>,
     is_asked: bool,
     due_ms: u64,
-    /// The last place that was noted, by the other log.
+    /// The last recorded (peer, local) log positions, by peer log id, partition and replication
+    /// factor.
     noted: BTreeMap<(u64, Partition, Class), (u64, u64)>,
-    /// How many changes each table had since this node started.
+    /// Number of changes per table since this node started.
     changes: BTreeMap<TableId, u64>,
 }
 
 impl ChangeLog {
-    /// The tables may have changed.
+    /// Reapplies the retention settings immediately after a catalog change.
     pub fn on_tables(&mut self, io: &mut Io<'_>) {
         self.due_ms = 0;
         self.tick(io);
     }
 
-    /// Has the store keep what the tables' settings say, and forget old changes.
+    /// Periodically sends the tables' retention settings to the store, which prunes old changes.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         if io.now.monotonic_ms < self.due_ms {
             return;
@@ -78,21 +82,23 @@ impl ChangeLog {
         io.store(Job::Keep, request);
     }
 
-    /// The store has done so, and answers how far its log has come.
+    /// Handles the store's reply to a retention request. Returns the current log position, or
+    /// `None` if the request failed.
     pub fn on_kept(&mut self, reply: Stored) -> Option<Reached> {
         self.is_asked = false;
         match reply {
             Ok(StoreReply::Kept(reached)) => Some(reached),
             Ok(other) => unreachable!("a store that keeps changes says how many, not {other:?}"),
             Err(_) => {
-                // The next tick asks it again.
+                // Resend the retention settings on the next tick.
                 self.told = None;
                 None
             }
         }
     }
 
-    /// Another owner's trees were the same as this node's.
+    /// Persists the pairs of log positions at which a peer's Merkle trees matched the local ones,
+    /// skipping unchanged pairs.
     pub fn on_agreed(&mut self, io: &mut Io<'_>, log: u64, mut agreed: Vec<Agreed>) {
         let longest_us = self.told.iter().flatten().map(|(_, for_us)| *for_us).max();
         let Some(longest_us) = longest_us else {
@@ -116,17 +122,19 @@ impl ChangeLog {
         }
     }
 
-    /// The store did not note how far other logs had come. The next comparison asks it again.
+    /// Clears the sync point cache after a failed store write, so that the next tree comparison
+    /// retries it.
     pub fn on_unnoted(&mut self) {
         self.noted.clear();
     }
 
-    /// An item of this table changed.
+    /// Increments the table's change counter.
     pub fn on_change(&mut self, table: TableId) {
         *self.changes.entry(table).or_default() += 1;
     }
 
-    /// A node asks whether a table has changed. It has if this answer differs from the last one.
+    /// Responds to a poll with the table's change counter. The sender detects changes by comparing
+    /// consecutive responses.
     pub fn on_peek(&self, io: &mut Io<'_>, asker: (NodeId, MessageId), table: TableId) {
         let changes = self.changes.get(&table).copied().unwrap_or_default();
         let answer = Ok(Stretch {

@@ -1,18 +1,18 @@
-//! Forgets the rows of tables that were deleted.
+//! Deletes the rows of dropped tables.
 //!
-//! The catalog keeps the ids of deleted tables for ever, and no request can name their items any
-//! more, so each node forgets their rows by itself. It finds them when it derives the leaves of a
-//! partition: after a change of the tables, at a start, and in the regular check of all rows.
+//! The catalog keeps the ids of dropped tables permanently, and no request can address their items,
+//! so each node deletes the rows without coordination. It finds them while scanning a partition to
+//! build Merkle trees: after a table change, at startup, and in the periodic scrub.
 //!
-//! Promises: a row stays if this node only does not know its table yet, because writes may arrive
-//! before the news of their table.
+//! Guarantees: rows of unknown tables are kept, because a write may arrive before the catalog
+//! update that creates its table.
 
 use super::super::effect::{Leaf, StoreRequest};
 use super::super::id::{ItemKey, Partition};
 use super::super::io::{Io, Job};
 use super::super::siblings::StateHash;
 
-/// Forgets those of the derived leaves that belong to deleted tables.
+/// Deletes the rows behind any of `leaves` that belong to dropped tables.
 pub(crate) fn forget(io: &mut Io<'_>, partition: Partition, leaves: &[Leaf]) {
     let cluster = io.cluster;
     let ended = leaves.iter().filter(|leaf| cluster.is_ended(leaf.key.table()));
@@ -54,7 +54,7 @@ mod tests {
         assert_eq!(forgotten(|_| ()), []);
         let delete = |catalog: &mut crate::catalog::Catalog| assert!(catalog.delete_table("t"));
         assert_eq!(forgotten(delete), tables[..1]);
-        // A new table with the same name has another id.
+        // A table recreated under the same name gets a new id.
         let again =
             |catalog: &mut crate::catalog::Catalog| catalog.set_table("t", Default::default());
         assert_eq!(forgotten(again), tables[..1]);

@@ -1,15 +1,15 @@
-//! Removes expired items.
+//! Removes items whose TTL has passed.
 //!
-//! Readers do not see an item that has ended; see [`expiry`](crate::expiry). Its row goes when a
-//! majority of its owners agree that it has ended, each by its own clock: then they forget its
-//! versions and keep its context, which covers exactly those versions. A row without any version is
-//! the tombstone of an expiry. No replica has to mint anything for it, so two nodes may make it at
-//! once; [`reaper`](super::reaper) does the rest.
+//! Reads already hide expired items; see [`expiry`](crate::expiry). An item is physically removed
+//! once a majority of its replicas agree, each by its own clock, that it has expired. The replicas
+//! then drop its versions and keep its causal context, which covers exactly those versions. The
+//! resulting row without versions is an expiry tombstone. It needs no new dot, so two nodes may
+//! create it concurrently. [`reaper`](super::tombstone_gc) purges it later.
 //!
-//! The first live owner of a partition finds expired rows when it derives its trees. Those that it
-//! has no room to remember, it finds again soon.
+//! The first live primary of a partition finds expired rows while it builds its Merkle trees. If
+//! its queue overflows, it rescans the partition soon.
 //!
-//! Promises: a wrong clock removes nothing; what was written meanwhile stays.
+//! Guarantees: one wrong clock cannot remove an item, and concurrent writes survive.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,82 +27,84 @@ use super::super::siblings::{SiblingSet, StateHash};
 use super::super::trees::{Class, NO_CLASS};
 use super::budget::{Chore, Took};
 
-/// How many expired items wait to be removed, at some 100 bytes each. The node goes through
-/// partitions with more of them again.
+/// Maximum number of expired items queued for removal, at about 100 bytes each. Partitions that
+/// overflow the queue are rescanned.
 const MAX_WAITING: usize = 65_536;
-/// How many items are removed at once: with their contexts they fit into one small message.
+/// Number of items removed per batch. With their causal contexts they fit in one small message.
 const BATCH_ITEMS: usize = 512;
-/// How long after the first item of a partition was found the node removes fewer than a whole
-/// batch. More of them may be found until then, and a batch costs three steps whatever its size.
+/// How long a partial batch waits for more expired items of its partition. A batch costs three
+/// steps regardless of its size.
 const GATHERED_MS: u64 = 1_000;
-/// How long a partition rests after a batch, unless it has another whole one. With the default
-/// number of partitions, a node that finds ends one by one makes some ten batches a second at most.
+/// Delay after a partition's batch, unless it has another full batch. With the default partition
+/// count, this limits a node that finds expired items one at a time to about ten batches per
+/// second.
 const REST_MS: u64 = 10_000;
 
-/// How many items that end soon the node remembers, of tables whose changes are kept: readers of
-/// changes must hear of an end within a minute. Each takes some 100 bytes. If more do not fit, the
-/// node goes through their partitions when the first of them ends.
+/// Maximum number of upcoming expiries tracked for tables with a change feed, whose readers must
+/// see an expiry within a minute. Each takes about 100 bytes. On overflow, the partition is
+/// rescanned when its first untracked item expires.
 const MAX_SOON: usize = 262_144;
-/// How long after its end the node removes such an item: every owner's clock must have passed the
-/// end.
+/// Delay between a scheduled expiry and the removal, so that every replica's clock has passed the
+/// expiry time.
 const GRACE_US: u64 = 2_000_000;
-/// How long the node waits after owners did not agree before it asks them again about an item for
-/// whose end readers wait: a write of the item was still on its way to an owner, or a clock is
-/// slow.
+/// Delay before retrying a failed expiry vote for a table with a change feed. A vote fails if a
+/// write to the item is still in flight or a replica's clock is slow.
 const AGAIN_US: u64 = 10_000_000;
 
-/// Expired items of a partition.
+/// The expired items of one partition that await removal.
 #[derive(Default)]
 struct Group {
-    /// When each of them ended, in microseconds since the Unix epoch.
+    /// Expiry time of each item, in microseconds since the Unix epoch.
     items: BTreeMap<ItemKey, u64>,
-    /// When the node removes them, unless they fill a whole batch before.
+    /// When removal starts, unless the items fill a batch earlier.
     due_ms: u64,
 }
 
-/// The items that are being removed.
+/// A batch of expired items that is being voted on or removed.
 struct Batch {
-    /// Tells the batches apart: answers to other batches are ignored.
+    /// Identifies the batch, so that responses for earlier batches are ignored.
     number: u64,
     partition: Partition,
     owners: Vec<NodeId>,
-    /// The items that are being read, and when each of them ended.
+    /// The items being read from the local store, with their expiry times.
     asked: BTreeMap<ItemKey, u64>,
-    /// The items with the hash of their state, and the set without versions that stays.
+    /// Each item's key, state hash, and the version-less sibling set that will replace it.
     items: Vec<(ItemKey, StateHash, SiblingSet)>,
-    /// How many owners agree that each item has ended.
+    /// For each item, the number of replicas that agree that it has expired.
     agreed: Vec<usize>,
     awaited: BTreeSet<NodeId>,
-    /// Whether a majority has agreed, and the owners are removing the items.
+    /// False during the vote; true once a majority has agreed and the replicas are removing the
+    /// items.
     is_order: bool,
     begun_ms: u64,
     due_ms: u64,
 }
 
-/// The expired items that this node removes.
+/// Queues expired items and coordinates their removal.
 #[derive(Default)]
 pub(crate) struct ExpiredItems {
     waiting: BTreeMap<Partition, Group>,
-    /// How many items wait.
+    /// Total number of items in `queues`.
     count: usize,
-    /// When each partition had its last batch.
+    /// When each partition last started a batch that emptied its queue.
     served: BTreeMap<Partition, u64>,
-    /// The items for whose end readers of changes wait, the first to end first.
+    /// Upcoming expiries in tables with a change feed, earliest first.
     soon: BTreeSet<(u64, Partition, ItemKey)>,
-    /// The partitions that had more of them than there was room for, and when the first of those
-    /// ends.
+    /// Partitions with items that did not fit in the queues, and the earliest expiry time among
+    /// those items.
     crowded: BTreeMap<Partition, u64>,
     batch: Option<Batch>,
 }
 
 impl ExpiredItems {
-    /// How many items wait, and when the first of them ended.
+    /// Returns the number of items queued for removal and their earliest expiry time, if any.
     pub fn backlog(&self) -> (usize, Option<u64>) {
         let ended = self.waiting.values().flat_map(|group| group.items.values());
         (self.count, ended.min().copied())
     }
 
-    /// Finds expired items among the derived leaves of a partition.
+    /// Queues the expired items among a partition's Merkle leaves, and schedules future expiries
+    /// for tables with a change feed.
     pub fn note_expired(&mut self, io: &mut Io<'_>, partition: Partition, leaves: &[Leaf]) {
         let now_us = io.shared_us();
         for leaf in leaves {
@@ -117,7 +119,7 @@ impl ExpiredItems {
         }
     }
 
-    /// An item of a table whose changes are kept was written, and may have an end.
+    /// Schedules the expiry, if any, of an item just written to a table with a change feed.
     pub fn note_end(&mut self, io: &mut Io<'_>, change: &LeafChange, logged: Logged) {
         if let Some(ends_us) = ends_us(io, &change.key, logged.ends) {
             self.end_soon(ends_us, change.partition, &change.key);
@@ -138,7 +140,7 @@ impl ExpiredItems {
         *first_us = ends_us.min(*first_us);
     }
 
-    /// Has an ended item wait for its removal, if this node is the one that removes it.
+    /// Queues an expired item for removal if this node is its first live primary.
     fn wait(&mut self, io: &Io<'_>, partition: Partition, key: &ItemKey, at_us: u64) {
         let Some(ring) = io.cluster.only_ring() else {
             return;
@@ -164,7 +166,8 @@ impl ExpiredItems {
         }
     }
 
-    /// Time passed.
+    /// Queues due expiries, times out the current batch, starts the next one and requests rescans
+    /// of overflowed partitions.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let now_us = io.shared_us();
@@ -189,7 +192,8 @@ impl ExpiredItems {
         }
     }
 
-    /// Takes the items of the next partition that is due, if there is one.
+    /// Dequeues a batch from the partition that has been due longest. Returns `None` if no
+    /// partition is due.
     fn take_next(&mut self, io: &Io<'_>) -> Option<(Partition, Class, BTreeMap<ItemKey, u64>)> {
         let now_ms = io.now.monotonic_ms;
         let due = self.waiting.iter_mut().filter(|(_, of)| of.due_ms <= now_ms);
@@ -204,7 +208,7 @@ impl ExpiredItems {
             taken.insert(key, at_us);
         }
         self.count -= taken.len();
-        // The rest waits until other partitions had their turns.
+        // The remaining items wait until the other due partitions have had a turn.
         group.due_ms = now_ms;
         if group.items.is_empty() {
             self.waiting.remove(&partition);
@@ -214,7 +218,8 @@ impl ExpiredItems {
         Some((partition, class, taken))
     }
 
-    /// Reads the next items, if it is time.
+    /// Starts the next due batch by reading its rows, if no batch is in progress and the budget
+    /// allows it.
     fn begin(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let is_due = |group: &Group| group.due_ms <= now_ms;
@@ -249,7 +254,8 @@ impl ExpiredItems {
         io.store(Job::Expiring(number), request);
     }
 
-    /// The owners do not agree yet that these items have ended, or could not answer.
+    /// Reschedules items whose expiry vote failed or could not be held. Applies only to tables with
+    /// a change feed.
     fn try_again(
         &mut self,
         io: &Io<'_>,
@@ -262,7 +268,8 @@ impl ExpiredItems {
         }
     }
 
-    /// This node's rows are read: it asks the other owners.
+    /// Handles the local read of a batch: casts this node's vote and requests votes from the other
+    /// replicas.
     pub fn on_rows(&mut self, io: &mut Io<'_>, number: u64, reply: Stored) {
         let now_us = io.shared_us();
         let Some(batch) = self.batch.as_mut().filter(|batch| batch.number == number) else {
@@ -274,7 +281,7 @@ impl ExpiredItems {
             return self.try_again(io, partition, asked.into_keys());
         };
         if let Some((last, _)) = rows.last().filter(|_| !done) {
-            // The values are large, so the rest gets another turn.
+            // The read hit its byte limit, so requeue the unread items.
             let mut unread = batch.asked.split_off(last);
             unread.remove(last);
             let group = self.waiting.entry(batch.partition).or_default();
@@ -286,7 +293,7 @@ impl ExpiredItems {
         io.budget.on_done(Chore::Reaper, rows.len(), bytes_of(&rows), took);
         for (key, set) in rows {
             if io.cluster.has_ended(&key, &set, now_us) && set.has_versions() {
-                // This node's own vote, by its own clock.
+                // This node votes by its local wall clock, not by the cluster time.
                 let is_agreed = io.cluster.has_ended(&key, &set, io.now.wall_us);
                 batch.agreed.push(usize::from(is_agreed));
                 let item = (key, set.hash(), set.without_versions());
@@ -308,8 +315,7 @@ impl ExpiredItems {
         }
     }
 
-    /// An owner, which may be this node, has answered whether the items have ended, or has removed
-    /// them.
+    /// Handles an expiry vote or a removal acknowledgement from a replica, which may be this node.
     pub fn on_answer(&mut self, io: &mut Io<'_>, number: u64, from: NodeId, answer: Answered) {
         let Some(batch) = self.batch.as_mut().filter(|batch| batch.number == number) else {
             return;
@@ -329,7 +335,7 @@ impl ExpiredItems {
         }
     }
 
-    /// A question or an answer was lost.
+    /// Stops waiting for `node` after its request or response was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, number: u64, node: NodeId) {
         if let Some(batch) = self.batch.as_mut().filter(|batch| batch.number == number) {
             batch.awaited.remove(&node);
@@ -339,7 +345,8 @@ impl ExpiredItems {
         }
     }
 
-    /// All owners that will answer have done so: goes on with the items on which a majority agrees.
+    /// Ends the batch's current phase. After the vote, sends the removal request for items that won
+    /// a majority; otherwise starts the next batch.
     fn close(&mut self, io: &mut Io<'_>) {
         let Some(mut batch) = self.batch.take() else {
             return;
@@ -362,7 +369,7 @@ impl ExpiredItems {
                 batch.is_order = true;
                 batch.due_ms = io.now.monotonic_ms + ANSWER_TIMEOUT_MS;
                 let order = Ask::Give { partition: batch.partition, rows };
-                // The owners that are away get the result when trees are compared.
+                // Replicas that are down get the tombstones later through anti-entropy.
                 let owners = batch.owners.iter().copied();
                 let there = owners.filter(|node| *node == io.me || io.cluster.is_up(*node));
                 batch.awaited = there.collect();
@@ -375,14 +382,14 @@ impl ExpiredItems {
     }
 }
 
-/// When clients see that the item has ended.
+/// Returns the item's expiry time as clients see it, or `None` if it does not expire.
 fn ends_us(io: &Io<'_>, key: &ItemKey, ends: Ends) -> Option<u64> {
     let table = io.cluster.table(key.table());
     let last_write_wins = table.is_some_and(|table| table.last_write_wins());
     ends.at_us(last_write_wins && !broken(Variant::LosersOutlive))
 }
 
-/// Whether readers of changes must hear of the item's end.
+/// Returns whether the item's table has a change feed, which must report expiries promptly.
 fn is_followed(io: &Io<'_>, key: &ItemKey) -> bool {
     let table = io.cluster.table(key.table());
     table.is_some_and(|table| table.definition.changes.is_some())

@@ -1,8 +1,7 @@
-//! Delivers hints to the nodes for which this node holds writes.
+//! Hinted handoff: delivers the writes that this node stored on behalf of unreachable replicas.
 //!
-//! [`hint`](super::super::hint) decides which target is next. Promises: a hint is forgotten only
-//! after its target has stored the item durably; while the node serves clients, it delivers one
-//! batch at a time.
+//! [`hint`](super::super::hint) chooses the next target. Guarantees: a hint is deleted only after
+//! its target has stored the item durably. Under client load, one batch is delivered at a time.
 
 use std::collections::BTreeMap;
 
@@ -15,55 +14,56 @@ use super::super::sabotage::{Variant, broken};
 use super::super::time::Now;
 use super::budget::{Chore, Took};
 
-/// The hints that this node holds for other nodes.
+/// Delivery state of the hints that this node holds for other nodes.
 #[derive(Default)]
 pub(crate) struct Hints {
     deliveries: Deliveries,
     looked_ms: u64,
-    /// Whether hints wait only until work without a client may go on.
+    /// Whether hints are ready for delivery and wait only for the background budget.
     is_due: bool,
-    /// How many requests to forget hints the store has not answered.
+    /// Number of outstanding store requests to delete hints.
     drops: usize,
-    /// Whether the store has said how many hints it holds.
+    /// Whether the hint counts have been loaded from the store.
     is_counted: bool,
-    /// Since when this node has held hints without a break, in milliseconds.
+    /// Monotonic time since which the hint backlog has been continuously non-empty.
     since_ms: Option<u64>,
 }
 
 impl Hints {
-    /// About how many hints this node holds for another one.
+    /// Returns the approximate number of hints held for `node`.
     pub fn held(&self, node: NodeId) -> u64 {
         self.deliveries.held(node)
     }
 
-    /// About how many hints this node holds in all.
+    /// Returns the approximate total number of hints held.
     pub fn total(&self) -> u64 {
         self.deliveries.total()
     }
 
-    /// For how long this node has held hints without a break, in milliseconds.
+    /// Returns how long the hint backlog has been continuously non-empty, in milliseconds.
     pub fn waiting_ms(&self, now: Now) -> u64 {
         self.since_ms.map_or(0, |since_ms| now.monotonic_ms.saturating_sub(since_ms))
     }
 
-    /// The store has new hints for these nodes.
+    /// Records that one new hint was stored for each of `targets`.
     pub fn on_noted(&mut self, io: &mut Io<'_>, targets: &[NodeId]) {
         io.counters.hints_noted += targets.len() as u64;
         self.deliveries.on_added(targets);
     }
 
-    /// A node came up.
+    /// Resumes hint delivery to a node that came back up.
     pub fn on_up(&mut self, node: NodeId) {
         self.deliveries.on_up(node);
     }
 
-    /// A damaged row was replaced. Its hints were passed over while it could not be read, and may
-    /// not have been counted, so the store is asked for their number again.
+    /// Schedules a recount of hints after a corrupt row was replaced. The row's hints were skipped
+    /// while it was unreadable, so they may be missing from the counts.
     pub fn on_mended(&mut self) {
         self.is_counted = false;
     }
 
-    /// Time passed. Returns true once in each interval, when it looks for hints to deliver.
+    /// Drives hint delivery. Returns true once per polling interval, when it checks for deliverable
+    /// hints.
     pub fn tick(&mut self, io: &mut Io<'_>) -> bool {
         let now_ms = io.now.monotonic_ms;
         let looks = now_ms >= self.looked_ms + HINT_INTERVAL_MS;
@@ -84,13 +84,13 @@ impl Hints {
         looks
     }
 
-    /// Asks the store how many hints it holds for each node.
+    /// Requests the number of hints per target node from the store.
     pub fn count(&self, io: &mut Io<'_>) {
         io.store(Job::HintCount, StoreRequest::CountHints);
     }
 
-    /// The store has counted its hints. If it failed, it is asked again: uncounted hints would stay
-    /// until the next start.
+    /// Handles the store's hint counts. A failed count is retried, because uncounted hints would
+    /// not be delivered until the next restart.
     pub fn on_count(&mut self, reply: Stored) {
         if let Ok(StoreReply::HintCounts(counts)) = reply {
             self.is_counted = true;
@@ -98,8 +98,8 @@ impl Hints {
         }
     }
 
-    /// Loads the next batch of hints for every target that is up; while the node serves clients,
-    /// for one target at a time and only if the budget allows it.
+    /// Loads the next batch of hints for every live target. Under client load, loads for one target
+    /// at a time and only if the budget allows it.
     fn deliver(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         self.is_due = false;
@@ -112,12 +112,12 @@ impl Hints {
         }
         let membership = &io.cluster.membership;
         let most = io.budget.step_size(usize::MAX, 1);
-        // Hints for a removed node are loaded, too, so that they can be forgotten.
+        // Hints for removed nodes are loaded too, so that they can be deleted.
         let due = self.deliveries.due(now_ms, most, |node| {
             membership.is_removed(node)
                 || membership.is_up(node) && membership.address(node).is_some()
         });
-        // There may be more targets.
+        // If the limit was reached, more targets may be due.
         self.is_due = !due.is_empty() && due.len() == most;
         for target in due {
             io.budget.begin(Chore::Hinting, now_ms);
@@ -126,7 +126,7 @@ impl Hints {
         }
     }
 
-    /// The store has loaded a batch for this node.
+    /// Sends a batch of hints loaded from the store to `target`.
     pub fn on_loaded(&mut self, io: &mut Io<'_>, target: NodeId, reply: Stored) {
         let mut hints = match reply {
             Ok(StoreReply::Hints(hints)) => hints,
@@ -134,8 +134,8 @@ impl Hints {
             Err(_) => return self.deliveries.on_failed(target, None),
         };
         if io.cluster.membership.is_removed(target) {
-            // The new owners of its partitions get the items by transfer, and rows that this node
-            // does not own are strays.
+            // Discard the hints of a removed node. The new primaries get the items by partition
+            // transfer, and any rows left here are handed off as misplaced.
             hints.iter_mut().for_each(|hint| hint.row = None);
         }
         let gone = self.deliveries.on_loaded(target, &hints);
@@ -158,7 +158,7 @@ impl Hints {
         self.finish(io);
     }
 
-    /// The target has stored the item, or says why it did not.
+    /// Handles the target's acknowledgement or rejection of a hinted write.
     pub fn on_answer(
         &mut self,
         io: &mut Io<'_>,
@@ -176,12 +176,13 @@ impl Hints {
         self.finish(io);
     }
 
-    /// The target will not answer.
+    /// Marks a hint's delivery as failed because the target will not respond.
     pub fn on_lost(&mut self, target: NodeId, delivered: &Delivered) {
         self.deliveries.on_failed(target, Some(delivered.id));
     }
 
-    /// Forgets delivered hints. The next batch follows when the store has done that.
+    /// Deletes the delivered hints of finished batches. The next batch is loaded once the store has
+    /// deleted them.
     fn finish(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         for (begun_ms, delivered) in self.deliveries.take_done(now_ms) {
@@ -191,13 +192,13 @@ impl Hints {
         }
     }
 
-    /// Forgets hints. If this node does not own the item by any layout that writes must reach, its
-    /// row goes with the last hint.
+    /// Deletes hints from the store. If this node is not a primary of the item in any layout that
+    /// receives writes, the row is deleted with its last hint.
     fn forget(&mut self, io: &mut Io<'_>, delivered: Vec<Delivered>) {
         let mut by_file = BTreeMap::<u32, Vec<_>>::new();
         for Delivered { id, partition, key, hash } in delivered {
             let cluster = io.cluster;
-            // The row stays if its table or the ring is not known.
+            // Keep the row if its table or the ring is unknown.
             let is_stray = !cluster.writing_rings().is_empty()
                 && cluster.is_stray(partition, cluster.class_of(key.table()));
             let hint = (id, partition, key, hash.filter(|_| is_stray));
@@ -209,8 +210,8 @@ impl Hints {
         }
     }
 
-    /// The store has forgotten hints. The next batch is loaded only when it has forgotten all, or
-    /// it would be the same batch.
+    /// Handles a completed hint deletion. The next batch is loaded only after all deletions finish;
+    /// otherwise the same hints would be loaded again.
     pub fn on_forgotten(&mut self, io: &mut Io<'_>) {
         self.drops -= 1;
         if self.drops == 0 {

@@ -1,9 +1,13 @@
-//! Stores rows that peers send, in exchange sessions of this node or by a peer's `Give`.
+//! Stores rows received from peers, either fetched by a local anti-entropy session or pushed by a
+//! peer.
 //!
-//! Promises: rows are stored in the order in which they came; while the node serves clients, a few
-//! at a time, as [`budget`](super::budget) allows, otherwise all at once; the part that passed a
-//! row on learns when it is durable. The number of waiting rows is bounded: at most `MAX_SESSIONS`
-//! sessions and `MAX_ANSWERING` questions pass on rows, each those of one message.
+//! Guarantees:
+//!
+//! - Rows are stored in arrival order: in small batches as the [`budget`](super::budget) allows
+//!   under client load, and all at once otherwise.
+//! - The source of a row is notified when the row is durable.
+//! - The queue is bounded: at most `MAX_SESSIONS` sessions and `MAX_PENDING_REQUESTS` peer requests
+//!   each contribute the rows of one message.
 
 use std::collections::VecDeque;
 
@@ -16,20 +20,19 @@ use super::super::siblings::SiblingSet;
 use super::budget::{Chore, Took};
 use super::rounds::SessionId;
 
-/// How many rows are stored at once while the node serves clients: one commit of these makes
-/// clients' commits wait for a millisecond or two.
+/// Rows stored per batch under client load. One such commit delays client commits by 1 to 2 ms.
 const ROWS_AT_ONCE: usize = 64;
-/// How many rows are stored at once when none has a value. These are what is left of expired items,
-/// which come in batches of hundreds.
+/// Rows stored per batch if none has a value. Such rows are expiry tombstones, which arrive in
+/// batches of hundreds.
 const EMPTY_ROWS_AT_ONCE: usize = 256;
-/// About how many bytes of values are stored at once. The last row may exceed it.
+/// Soft limit on value bytes stored per batch. The last row may exceed it.
 const BYTES_AT_ONCE: u64 = 64 << 10;
 
-/// The part that passed on a row.
+/// The anti-entropy session or peer request that submitted a row for storage.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Bringer {
     Session(SessionId),
-    /// The answer to a question of a peer, by its number.
+    /// A peer request that pushed rows, identified by its local request id.
     Question(u64),
 }
 
@@ -42,37 +45,39 @@ struct Brought {
     since_ms: u64,
 }
 
-/// The rows that wait, and those that are being stored.
+/// Rows received from peers that are queued or being written to the store.
 #[derive(Default)]
 pub(crate) struct Intake {
     waiting: VecDeque<Brought>,
     storing: usize,
-    /// When the store began with its present rows, and when the first of them arrived.
+    /// When the current batch was submitted to the store. The next field is when its first row was
+    /// received.
     begun_ms: u64,
     came_ms: u64,
-    /// How many rows the store got at once, and how many bytes they have.
+    /// Number of rows in the current batch.
     given: usize,
     given_bytes: u64,
 }
 
 impl Intake {
-    /// Whether nothing waits or is being stored.
+    /// Returns whether no rows are queued or being written.
     pub fn is_at_rest(&self) -> bool {
         self.waiting.is_empty() && self.storing == 0
     }
 
-    /// Whether a row of this partition that arrived at this time or before is not stored yet.
+    /// Returns whether a row of `partition` received at or before `cutoff_ms` may not be stored
+    /// yet.
     pub fn has_since(&self, partition: Partition, came_by_ms: u64) -> bool {
         let waits = |row: &Brought| row.partition == partition && row.since_ms <= came_by_ms;
         self.waiting.iter().any(waits) || (self.storing > 0 && self.came_ms <= came_by_ms)
     }
 
-    /// Drops the waiting rows from this source, which does not need them any more.
+    /// Discards the queued rows of a source that no longer needs them stored.
     pub fn forget(&mut self, by: Bringer) {
         self.waiting.retain(|row| row.by != by);
     }
 
-    /// Takes in rows that a peer sent.
+    /// Queues rows received from a peer for storage.
     pub fn take_in(
         &mut self,
         io: &mut Io<'_>,
@@ -88,7 +93,7 @@ impl Intake {
         self.tick(io);
     }
 
-    /// Stores waiting rows, if the budget allows it.
+    /// Submits queued rows to the store if the background budget allows it.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let pressed = io.budget.is_pressed();
@@ -125,7 +130,7 @@ impl Intake {
         }
     }
 
-    /// The store has stored one of the rows, or says why it did not.
+    /// Handles the result of writing one row, and forwards it to the row's source.
     pub fn on_stored(&mut self, io: &mut Io<'_>, by: Bringer, reply: Stored) {
         debug_assert!(self.storing > 0, "every row is told of once");
         self.storing = self.storing.saturating_sub(1);
@@ -139,7 +144,7 @@ impl Intake {
     }
 }
 
-/// Joins a whole row of a peer into this node's row, or replaces a damaged one.
+/// Merges a peer's full row into the local row, or replaces the local row if it is corrupt.
 fn mend(io: &mut Io<'_>, row: Brought) {
     let mutation = Mutation::Mend { set: row.set, max_actors: io.cluster.max_actors(&row.key) };
     let request = StoreRequest::Update {
@@ -186,7 +191,7 @@ mod tests {
         (0..ROWS).map(row).collect()
     }
 
-    /// The store carries out everything that it was given.
+    /// Completes all pending store requests with a disk-full error, and returns their number.
     fn store_all(alone: &mut Alone, intake: &mut Intake) -> usize {
         let given = alone.stored();
         for (job, _) in &given {
@@ -231,7 +236,8 @@ mod tests {
             steps.extend((stored > 0).then_some(stored));
         }
         assert_eq!(steps, [ROWS_AT_ONCE; 3]);
-        // It takes 15 ms without rests; the node rested after two of three steps.
+        // The three batches would take 15 ms unthrottled; the first two are each followed by a
+        // delay.
         let took_ms = alone.desk.now.monotonic_ms - began_ms;
         assert!(took_ms >= 100, "{took_ms}");
     }
@@ -268,7 +274,8 @@ mod tests {
         intake.take_in(&mut alone.io(), PEER, Partition(1), rows(10));
         assert!(intake.has_since(Partition(1), came_ms));
         assert!(!intake.has_since(Partition(1), came_ms - 1));
-        // The partitions of waiting rows are known, those of rows that are being stored are not.
+        // Writes in flight block every partition, because only queued rows are tracked by
+        // partition.
         assert!(intake.has_since(Partition(2), came_ms));
         intake.storing = 0;
         assert!(intake.has_since(Partition(1), came_ms));

@@ -1,25 +1,26 @@
-//! How often all owners have agreed on each tombstone, in eight bytes for each.
+//! Tracks how many GC votes each tombstone has passed, in eight bytes per tombstone.
 //!
-//! A thousand items may end in a second, and the node remembers each tombstone for two
-//! `reap_after`s. So it keeps only the beginning of the hash of a tombstone's state, and tombstones
-//! that were voted on together share the rest. Two tombstones with the same beginning share their
-//! votes, which does no harm: the owners vote on whole hashes each time.
+//! A thousand items may expire per second, and each tombstone is tracked for twice `reap_after`. To
+//! save memory, only a prefix of its state hash is stored, and tombstones that were voted on
+//! together share one vote history. Tombstones with colliding prefixes share their votes. That is
+//! harmless, because each vote compares full hashes.
 
 use std::collections::BTreeMap;
 
 use super::super::id::Partition;
 use super::super::siblings::StateHash;
 
-/// How many tombstones are remembered at most: a thousand a second for two hours, and some more,
-/// which takes 64 MiB. Further ones wait until others are forgotten.
+/// Maximum number of tracked tombstones (64 MiB): a little more than 1,000 per second for two
+/// hours. Further tombstones wait until space is freed.
 const MAX_LOOKS: usize = 8 << 20;
-/// Votes of a partition that are this close together count as one, with the time of the last.
+/// GC votes on a partition within this window are merged into one cohort, which takes the time of
+/// the latest vote.
 const TOGETHER_MS: u64 = 60_000;
 
-/// The votes about a tombstone so far.
+/// The GC votes that a tombstone has passed so far.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Look {
-    /// How often all owners agreed.
+    /// Number of votes in which all replicas agreed.
     pub agreed: u32,
     pub first_ms: u64,
     pub last_ms: u64,
@@ -29,11 +30,11 @@ pub struct Look {
 #[derive(Debug)]
 struct Cohort {
     look: Look,
-    /// The beginnings of the hashes of their states, in order.
+    /// Sorted 8-byte prefixes of the tombstones' state hashes.
     states: Vec<u64>,
 }
 
-/// The tombstones that all owners have agreed on, but not often enough.
+/// Tombstones that have passed at least one GC vote, but not yet enough to be purged.
 #[derive(Default, Debug)]
 pub struct Looks {
     by_partition: BTreeMap<Partition, Vec<Cohort>>,
@@ -47,12 +48,12 @@ fn beginning(state: StateHash) -> u64 {
 }
 
 impl Looks {
-    /// Whether there is no room for more.
+    /// Returns whether the limit on tracked tombstones is reached.
     pub fn is_full(&self) -> bool {
         self.count >= MAX_LOOKS
     }
 
-    /// The votes about a tombstone so far; the default if there were none.
+    /// Returns a tombstone's vote history, or an empty history if it is not tracked.
     pub fn of(&self, partition: Partition, state: StateHash) -> Look {
         let state = beginning(state);
         let mut cohorts = self.by_partition.get(&partition).into_iter().flatten();
@@ -60,7 +61,7 @@ impl Looks {
         found.map(|cohort| cohort.look).unwrap_or_default()
     }
 
-    /// Forgets the votes about these tombstones.
+    /// Removes the vote history of the given tombstones.
     pub fn forget(&mut self, partition: Partition, states: impl Iterator<Item = StateHash>) {
         let Some(cohorts) = self.by_partition.get_mut(&partition) else {
             return;
@@ -75,7 +76,7 @@ impl Looks {
         cohorts.retain(|cohort| !cohort.states.is_empty());
     }
 
-    /// All owners agreed on these tombstones, about which no votes are noted.
+    /// Records the vote history of tombstones that passed a vote. They must not be tracked already.
     pub fn note(
         &mut self,
         partition: Partition,
@@ -96,8 +97,8 @@ impl Looks {
             cohorts.len() - 1
         });
         let cohort = &mut cohorts[place];
-        // The earliest and the latest time count: members must have been awake since the first, and
-        // a whole wait follows the last.
+        // Merge conservatively: members must have run without a pause since the earliest vote, and
+        // a full grace period must follow the latest.
         cohort.look.first_ms = cohort.look.first_ms.min(look.first_ms);
         cohort.look.last_ms = cohort.look.last_ms.max(look.last_ms);
         let before = cohort.states.len();
@@ -106,8 +107,8 @@ impl Looks {
         self.count += cohort.states.len() - before;
     }
 
-    /// Forgets the votes about tombstones whose last vote was before this time: they have changed
-    /// since, or are gone.
+    /// Removes tombstones whose last vote was before `cutoff_ms`. They have since been overwritten
+    /// or purged.
     pub fn forget_before(&mut self, time_ms: u64) {
         self.by_partition.retain(|_, cohorts| {
             cohorts.retain(|cohort| cohort.look.last_ms >= time_ms);
@@ -138,7 +139,7 @@ mod tests {
         looks.note(here, look(1, 100, 100), states(&[1, 2, 3]));
         looks.note(here, look(1, 900, 900), states(&[4]));
         looks.note(there, look(2, 0, 500_000), states(&[1]));
-        // Votes close to one another wait as long as the last of them.
+        // Votes within the cohort window share the time of the latest one.
         assert_eq!(looks.of(here, state(2)), look(1, 100, 900));
         assert_eq!(looks.of(there, state(1)), look(2, 0, 500_000));
         assert_eq!(looks.of(there, state(2)), Look::default());

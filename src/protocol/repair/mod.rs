@@ -1,10 +1,16 @@
-//! Keeps replicas alike without a client. A node delivers [`hints`], compares its trees with peers
-//! ([`rounds`]), fetches what it should hold ([`refill`]), gives away what it should not
-//! ([`strays`]), removes expired items ([`expired_items`]), forgets tombstones ([`reaper`]), the
-//! rows of deleted tables ([`ended_tables`]) and old keys of writes ([`old_keys`]), and keeps which
-//! items changed ([`change_log`]).
+//! Background repair and cleanup of replicas.
 //!
-//! All of this shares one [`budget`] of time, so that clients are served first.
+//! - [`hints`]: hinted handoff.
+//! - [`anti_entropy_rounds`]: Merkle tree comparison with peers.
+//! - [`rebuild`]: fetches the data that this node should hold.
+//! - [`misplaced`]: hands off rows that this node should not hold.
+//! - [`expired_items`]: removes items whose TTL has passed.
+//! - [`tombstone_gc`]: purges tombstones.
+//! - [`dropped_tables`]: deletes the rows of dropped tables.
+//! - [`idempotency_expiry`]: expires evicted idempotency keys.
+//! - [`change_log`]: manages change feed retention.
+//!
+//! These tasks share one time [`budget`], so that client requests take priority.
 
 pub(super) mod budget;
 pub(super) mod change_log;
@@ -22,20 +28,20 @@ pub(super) mod tree_builder;
 
 pub use self::budget::DEFAULT_BACKGROUND_PERCENT;
 
-/// A node's settings for keeping its replicas alike.
+/// A node's settings for anti-entropy, tombstone GC and background throttling.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Upkeep {
-    /// The time between two comparisons of a partition by a pair of its owners.
+    /// Interval between anti-entropy comparisons of a partition by each pair of its replicas.
     pub exchange_interval_ms: u64,
-    /// How old a tombstone must be before it may be forgotten.
+    /// Minimum age of a tombstone before it may be purged.
     pub reap_after_ms: u64,
-    /// How much of its store's time a node gives to work for which no client waits, while clients
-    /// send requests without a pause: from 1 to 100 percent.
+    /// Percentage (1 to 100) of store time that background work may use under continuous client
+    /// load.
     pub background_percent: u32,
 }
 
 impl Default for Upkeep {
-    /// The defaults of the config file.
+    /// Returns the same defaults as the config file.
     fn default() -> Self {
         Upkeep {
             exchange_interval_ms: 60_000,

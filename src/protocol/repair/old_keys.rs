@@ -1,28 +1,29 @@
-//! Has the store forget old keys of writes; see [`older`](super::super::older).
+//! Periodically makes the store delete old evicted idempotency keys; see
+//! [`evicted_keys`](super::super::evicted_keys).
 //!
-//! Promises: a key is kept for as long as that module says, counted in the time for which this node
-//! runs.
+//! Guarantees: a key is kept for the retention period defined there, measured in this node's
+//! uptime.
 
 use super::super::effect::{StoreReply, StoreRequest, Stored};
 use super::super::io::{Io, Job};
 use super::super::older::{KEPT_MS, TURNS};
 
-/// How long a turn is.
+/// Duration of one generation of evicted idempotency keys.
 const TURN_MS: u64 = KEPT_MS / TURNS;
-/// How long the store rests between two batches that it forgets.
+/// Delay between two batches of key deletions.
 const REST_MS: u64 = 1_000;
 
-/// When the store is asked next.
+/// Schedules the store requests that expire evicted idempotency keys.
 #[derive(Default)]
 pub(crate) struct OldKeys {
-    /// None before the first tick.
+    /// When the next key generation starts. `None` before the first tick.
     turns_ms: Option<u64>,
-    /// When the store goes on with expired keys, if there are more.
+    /// When to delete the next batch of expired keys, if more may remain.
     more_ms: Option<u64>,
 }
 
 impl OldKeys {
-    /// Time passed.
+    /// Starts a new key generation or deletes another batch of expired keys, if either is due.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let turn = now_ms >= *self.turns_ms.get_or_insert(now_ms + TURN_MS);
@@ -35,7 +36,8 @@ impl OldKeys {
         io.store(Job::AgeKeys, StoreRequest::AgeKeys { turn });
     }
 
-    /// The store has forgotten some keys. After a failure, the next turn forgets the rest.
+    /// Schedules another batch if the store deleted any keys. After a failure, the remaining keys
+    /// are deleted when the next generation starts.
     pub fn on_aged(&mut self, io: &mut Io<'_>, reply: &Stored) {
         if let Ok(StoreReply::Count(1..)) = reply {
             self.more_ms = Some(io.now.monotonic_ms + REST_MS);

@@ -1,23 +1,26 @@
-//! Reaping: forgetting tombstones that nothing can contradict any more.
+//! Tombstone GC: purges tombstones once the deleted value can no longer be resurrected.
 //!
-//! A tombstone tells every replica that still holds a value that the value was deleted. It may go
-//! when no replica holds the value any more. That is so when the tombstone is older than
-//! `reap_after` (in a table that keeps its changes, also older than those, see
-//! [`changes`](crate::changes)), every owner holds exactly this tombstone, and every member says
-//! that it holds no hint and no stray of the partition and has nothing under way that is older than
-//! the last vote. Age alone is never enough: with one member away, nothing is reaped.
+//! A tombstone must be kept while any replica may still hold the deleted value. It can be purged
+//! when all of these hold:
 //!
-//! The first owner of a partition calls three votes, `reap_after` apart, and each time all members
-//! must agree; a member that slept in between does not agree. There are three votes because a copy
-//! of the deleted value could be under way to a stand-in at the first vote, be read there before
-//! the second, and be under way to an owner as a repair. What was under way at the second vote has
-//! arrived by the third, because no request lives for `reap_after`. (Riak reaps after a fixed three
-//! seconds, and has its "doomstone"; Cassandra reaps after `gc_grace`, and asks its operators to
-//! repair in time.)
+//! - It is older than `reap_after`, plus the retention period if the table has a change feed (see
+//!   [`changes`](crate::changes)).
+//! - Every primary holds exactly this tombstone.
+//! - Every member reports that it has no hints or misplaced rows for the partition, and no work in
+//!   flight that predates the previous vote.
 //!
-//! Promises: a value that a client deleted does not come back through reaping. An owner that missed
-//! the order to reap gives the tombstone back to the others in the next exchange, and it is reaped
-//! another time.
+//! Age alone is never enough: nothing is purged while a member is down.
+//!
+//! The partition's first primary runs three votes, `reap_after` apart, and each must be unanimous.
+//! A member whose process was paused in between votes no. Three votes are needed because a copy of
+//! the deleted value could be in flight to a fallback node during the first vote, be read there
+//! before the second, and then be in flight to a primary as a read repair. Anything in flight
+//! during the second vote has arrived by the third, because no request lasts for `reap_after`.
+//! (Riak purges after a fixed three seconds and has the "doomstone" problem; Cassandra purges after
+//! `gc_grace` and relies on operators to repair in time.)
+//!
+//! Guarantees: tombstone GC never resurrects a deleted value. A primary that missed the purge
+//! request spreads the tombstone again through anti-entropy, and it is collected again later.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -34,48 +37,48 @@ use super::super::trees::{Class, NO_CLASS};
 use super::budget::Chore;
 use super::looks::{Look, Looks};
 
-/// How often all members must agree.
+/// Number of unanimous votes that a tombstone must pass before it is purged.
 const LOOKS: u32 = 3;
-/// How many tombstones are voted on at once: some 25 KB with ordinary keys.
+/// Tombstones per vote: about 25 KB with typical keys.
 const BALLOT_ITEMS: usize = 512;
-/// How many ballots wait. The node goes through partitions with more tombstones again.
+/// Maximum number of batches queued for a vote. Partitions that overflow the queue are rescanned.
 const MAX_BALLOTS: usize = 256;
 
-/// A vote under way, or the order to reap that follows it.
+/// A tombstone GC vote in progress, or the purge that follows the final vote.
 #[derive(Debug)]
 struct Ballot {
-    /// Tells the ballots apart: answers to other ballots are ignored.
+    /// Identifies the round, so that responses for earlier rounds are ignored.
     number: u64,
     partition: Partition,
     items: Vec<(ItemKey, StateHash)>,
-    /// The earlier votes about all of these tombstones.
+    /// The vote history shared by all tombstones in this round.
     look: Look,
-    /// The members that have not answered.
+    /// The members that have not responded yet.
     awaited: BTreeSet<NodeId>,
     owners: Vec<NodeId>,
-    /// The items on which all owners agree so far, by their place.
+    /// Indexes into `items` of the tombstones that every responding primary has confirmed.
     agreed: BTreeSet<u32>,
-    /// Whether all have agreed often enough, so that this is the order to reap.
+    /// Whether the tombstones have passed enough votes and this round purges them.
     order: bool,
     due_ms: u64,
 }
 
-/// Tombstones of one partition with the same earlier votes, which are ready for the next vote.
+/// Tombstones of one partition that share a vote history and are due for the next vote.
 type Ripe = (Partition, Class, Look, Vec<(ItemKey, StateHash)>);
 
-/// The tombstones for which this node calls votes.
+/// Coordinates tombstone GC for the partitions whose first primary is this node.
 #[derive(Default)]
 pub(crate) struct Reaper {
     looks: Looks,
     waiting: VecDeque<Ripe>,
-    /// Partitions with more tombstones than there was room for.
+    /// Partitions whose tombstones did not all fit in the queue.
     crowded: BTreeSet<Partition>,
     ballot: Option<Ballot>,
 }
 
 impl Reaper {
-    /// Finds tombstones that are old enough among the derived leaves of a partition, and has them
-    /// wait for a vote.
+    /// Queues the tombstones among a partition's Merkle leaves that are old enough for their next
+    /// GC vote.
     pub fn note_tombstones(&mut self, io: &mut Io<'_>, partition: Partition, leaves: &[Leaf]) {
         let Some(ring) = io.cluster.only_ring() else {
             return;
@@ -121,7 +124,8 @@ impl Reaper {
         }
     }
 
-    /// Time passed.
+    /// Times out the current round, starts the next vote and requests rescans of overflowed
+    /// partitions.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let is_over = |ballot: &Ballot| now_ms >= ballot.due_ms;
@@ -140,7 +144,8 @@ impl Reaper {
         if self.waiting.len() < MAX_BALLOTS / 2
             && let Some(partition) = self.crowded.pop_first()
         {
-            // Every vote follows the last within two waits; a third one is for slow nodes.
+            // Consecutive votes are at most two grace periods apart; the third is a margin for slow
+            // nodes.
             let stale_ms = io.upkeep.reap_after_ms.saturating_mul(3);
             self.looks.forget_before(now_ms.saturating_sub(stale_ms));
             io.errand(Errand::Suspect(partition));
@@ -152,7 +157,7 @@ impl Reaper {
         let Some(ring) = cluster.only_ring() else {
             return;
         };
-        // Another vote about them may have taken place meanwhile.
+        // Skip tombstones that went through another vote while this batch was queued.
         items.retain(|(_, hash)| self.looks.of(partition, *hash).agreed == look.agreed);
         let owners = owners(ring, partition, class).to_vec();
         let members: BTreeSet<NodeId> = cluster
@@ -195,7 +200,7 @@ impl Reaper {
         ask_voters(io, number, members, &vote);
     }
 
-    /// A member, which may be this node itself, has voted or reaped.
+    /// Handles a vote or a purge acknowledgement from a member, which may be this node.
     pub fn on_answer(&mut self, io: &mut Io<'_>, number: u64, from: NodeId, answer: Answered) {
         let open = self.ballot.as_mut();
         let Some(ballot) = open.filter(|ballot| ballot.number == number) else {
@@ -222,7 +227,7 @@ impl Reaper {
         }
     }
 
-    /// A question or an answer was lost.
+    /// Aborts the round if one of its requests or responses was lost.
     pub fn on_lost(&mut self, number: u64) {
         let open = self.ballot.as_ref();
         if open.is_some_and(|ballot| ballot.number == number) {
@@ -230,7 +235,8 @@ impl Reaper {
         }
     }
 
-    /// A member does not agree or did not answer: the votes begin anew.
+    /// Aborts the current round after an objection or timeout, and resets its tombstones' vote
+    /// history.
     fn give_up(&mut self) {
         let Some(ballot) = self.ballot.take() else {
             return;
@@ -239,7 +245,7 @@ impl Reaper {
         self.looks.forget(ballot.partition, states);
     }
 
-    /// All members have answered, and none objects.
+    /// Records a unanimous vote, and sends the purge request if it was the last one required.
     fn close(&mut self, io: &mut Io<'_>) {
         let Some(ballot) = self.ballot.take() else {
             return;

@@ -1,12 +1,15 @@
-//! Refilling: a node fetches the data that it should hold and lacks, before it tells others that it
-//! has it.
+//! Rebuild: a node fetches its missing data from other replicas before it reports itself as synced.
 //!
-//! There are three cases with one method: a new layout gives the node partitions, its disk was
-//! wiped or restored from an old copy, or it found damaged rows. For each partition and class
-//! concerned, the node needs a complete session with every live owner that began after the need was
-//! known. Promises: a layout counts as synced only when that is done; the node waits for an owner
-//! that is down only where no other one has filled it; it gives up a damaged row only when none of the
-//! other owners has it.
+//! The same mechanism handles three cases: a new layout assigns the node partitions, its disk was
+//! wiped or restored from an old copy, or it found corrupt rows. For each affected partition and
+//! replication factor, the node must complete an anti-entropy session with every live primary,
+//! started after the need was detected.
+//!
+//! Guarantees:
+//!
+//! - A layout counts as synced only when those sessions have completed.
+//! - The node waits for a primary that is down only if no other primary has supplied the data.
+//! - A corrupt row is discarded only if no other primary has it.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,18 +21,18 @@ use super::super::io::{Errand, Io, Job};
 use super::super::sabotage::{Variant, broken};
 use super::super::trees::{Class, NO_CLASS, Trees};
 
-/// How long the node leaves a peer alone about a partition that it could not fill from that peer.
+/// Delay before retrying a failed rebuild of a partition from the same peer.
 const RETRY_MS: u64 = 500;
 
-/// One partition and class that the node fills from one peer.
+/// The rebuild of one partition and replication factor from one peer.
 #[derive(Clone, Copy, Debug)]
 struct Task {
-    /// Whether the peer was asked, so that its answer or the session is awaited.
+    /// Whether a tree comparison or anti-entropy session with the peer is in progress.
     asked: bool,
     not_before_ms: u64,
-    /// Whether a layout waits for this task; otherwise rows are damaged.
+    /// True if the task syncs a layout, false if it repairs corrupt rows.
     layout: bool,
-    /// A session that began before this does not count.
+    /// When the task was created. Sessions that started earlier do not complete it.
     since_ms: u64,
 }
 
@@ -39,37 +42,39 @@ impl Task {
     }
 }
 
-/// How far the filling from one peer has come.
+/// Progress of a rebuild from one peer.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Transfer {
     pub from: NodeId,
-    /// How many partitions and classes are filled, and how many there are in all.
+    /// Number of completed tasks out of `total`. There is one task per partition and replication
+    /// factor.
     pub done: u64,
     pub total: u64,
 }
 
-/// A layout whose data this node holds completely.
+/// A layout for which this node holds all of its assigned data.
 pub(crate) struct Filled {
     pub version: u64,
     pub digest: u128,
 }
 
-/// What is still to be filled.
+/// This node's outstanding rebuild tasks.
 #[derive(Default)]
 pub(crate) struct Refill {
-    /// The version of the layout for which the node is being filled, if any.
+    /// The layout version that is being synced, if any.
     version: Option<u64>,
     tasks: BTreeMap<Difference, Task>,
-    /// How many tasks the layout began with, by peer.
+    /// Initial number of tasks for the layout, per peer.
     totals: BTreeMap<NodeId, u64>,
-    /// Partitions with damaged rows about which every other owner has been asked.
+    /// Partitions with corrupt rows that have been synced with every other primary.
     refilled: BTreeSet<Partition>,
-    /// Whether the tasks for the layout changed since [`Refill::take_lacking`].
+    /// Whether the layout's tasks changed since the last call to
+    /// [`Rebuild::take_incomplete_partitions`].
     has_changed: bool,
 }
 
 impl Refill {
-    /// How far the refill for a layout has come, by peer.
+    /// Returns the progress of the layout sync, per source peer.
     pub fn transfers(&self) -> Vec<Transfer> {
         let open = |peer: NodeId| {
             let tasks = self.tasks.iter();
@@ -81,8 +86,8 @@ impl Refill {
             .collect()
     }
 
-    /// The partitions that lack data for the layout, if that changed since the last call; none
-    /// inside if it is not known yet.
+    /// Returns the partitions that are still missing data for the layout. Returns `None` if nothing
+    /// changed since the last call, and `Some(None)` if the set is not known.
     pub fn take_lacking(&mut self) -> Option<Option<BTreeSet<Partition>>> {
         let lacking = || {
             let tasks = self.tasks.iter().filter(|(_, task)| task.layout);
@@ -91,8 +96,8 @@ impl Refill {
         std::mem::take(&mut self.has_changed).then(|| self.version.map(|_| lacking()))
     }
 
-    /// A peer agrees about a partition, by a comparison that began at this time; none: they could
-    /// not be made to agree.
+    /// Handles the result of syncing a Merkle tree with a peer. `started_ms` is when the successful
+    /// comparison started, or `None` if it failed.
     pub fn on_compared(&mut self, io: &mut Io<'_>, difference: Difference, begun_ms: Option<u64>) {
         let Some(task) = self.tasks.get_mut(&difference) else {
             return;
@@ -112,7 +117,7 @@ impl Refill {
         let open =
             |(other, task): (&Difference, &Task)| other.partition == partition && !task.layout;
         if !layout && !self.tasks.iter().any(open) && self.refilled.insert(partition) {
-            // The next derivation shows whether the damaged rows were replaced.
+            // Rescan the partition to check whether the corrupt rows were replaced.
             io.errand(Errand::Suspect(partition));
         }
     }
@@ -122,9 +127,9 @@ impl Refill {
         self.has_changed |= task.is_some_and(|task| task.layout);
     }
 
-    /// These rows cannot be read, and their whole partition was checked. They are filled from the
-    /// other owners. A row that none of them has, or that this node does not own, is given up: an
-    /// error for ever would keep even new writes from it.
+    /// Schedules repair from the other primaries for the corrupt rows found by a full partition
+    /// scan. Deletes a row if no other primary has it or this node is not its primary, because a
+    /// permanent read error would also block new writes to the item.
     pub fn on_damaged(&mut self, io: &mut Io<'_>, partition: Partition, rows: Vec<ItemKey>) {
         let all_asked = self.refilled.remove(&partition);
         let cluster = io.cluster;
@@ -144,7 +149,7 @@ impl Refill {
         }
     }
 
-    /// Rows of this partition are damaged: compares it with every live owner.
+    /// Schedules anti-entropy with every other primary of a partition that has corrupt rows.
     fn refill(&mut self, io: &Io<'_>, partition: Partition) {
         let Some(ring) = io.cluster.ring() else {
             return;
@@ -162,7 +167,8 @@ impl Refill {
         }
     }
 
-    /// Time passed. Returns a layout once its data is complete.
+    /// Advances the rebuild. Returns the layout once all of its data has arrived, and `None`
+    /// otherwise.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &Trees) -> Option<Filled> {
         if let Some(version) = io.cluster.membership.sync_wanted()
             && self.version != Some(version)
@@ -185,7 +191,8 @@ impl Refill {
         (layout.version() == version).then(|| Filled { version, digest: layout.digest() })
     }
 
-    /// Finds out which partitions a layout needs filled, and from which peers.
+    /// Creates a task for each partition that the layout requires this node to fetch, and each
+    /// source peer.
     fn begin(&mut self, io: &Io<'_>, version: u64) {
         let cluster = io.cluster;
         let (Some(newest), Some(reading)) = (cluster.ring(), cluster.reading_ring()) else {
@@ -221,7 +228,8 @@ impl Refill {
         }
     }
 
-    /// Stops mending partitions that this node owns no more: their rows would come as strays.
+    /// Cancels repairs of partitions that this node no longer owns, because the fetched rows would
+    /// be misplaced.
     fn drop_unowned(&mut self, io: &Io<'_>) {
         let Some(ring) = io.cluster.ring() else {
             return;
@@ -230,9 +238,9 @@ impl Refill {
         self.tasks.retain(|it, task| task.layout || owns(it));
     }
 
-    /// Gives up a source that is down once another one has given its rows, or this node is one itself:
-    /// a write that W nodes acknowledged lies on more than one. That another one is alive is not enough:
-    /// they may be down in turns. Also gives up a source that was removed.
+    /// Cancels tasks whose source was removed, or is down while another source (possibly this node)
+    /// has supplied the data: a write acknowledged by W nodes is on more than one of them. It is
+    /// not enough that another source is up, because the sources may be down alternately.
     fn drop_dead_sources(&mut self, io: &Io<'_>) {
         let cluster = io.cluster;
         let Some(reading) = cluster.reading_ring() else {
@@ -262,7 +270,7 @@ impl Refill {
         }
     }
 
-    /// Compares the tasks' partitions with every live source.
+    /// Starts a Merkle tree comparison for every due task whose source is up.
     fn ask_sources(&mut self, io: &mut Io<'_>, trees: &Trees) {
         let now_ms = io.now.monotonic_ms;
         let mut due: BTreeMap<NodeId, Vec<(Partition, Class)>> = BTreeMap::new();

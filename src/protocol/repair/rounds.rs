@@ -1,9 +1,9 @@
-//! Exchange rounds: a node compares its trees with those of every peer, and sessions bring in line
-//! what differs.
+//! Anti-entropy scheduling: a node compares its Merkle roots with each peer's, and runs sessions to
+//! sync the trees that differ.
 //!
-//! Promises: once in each interval, every partition that this node owns together with a live peer
-//! is compared with that peer's (the node with the smaller id asks); a bounded number of sessions
-//! is under way at a time, first those for which the refill waits.
+//! Guarantees: every partition shared with a live peer is compared once per interval, initiated by
+//! the node with the smaller id. The number of concurrent sessions is bounded, and sessions for a
+//! rebuild run first.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,55 +19,56 @@ use super::super::message::MessageId;
 use super::super::trees::{Class, Trees};
 use super::intake::Bringer;
 
-/// How many sessions are under way at a time, including those of the refill.
+/// Maximum number of concurrent anti-entropy sessions, including those for a rebuild.
 pub const MAX_SESSIONS: usize = 4;
-/// How many partitions wait for a session at most. The next round finds the remaining ones again.
+/// Maximum number of trees queued for a session. Trees that do not fit are found again in the next
+/// round.
 const MAX_WAITING_SESSIONS: usize = 4096;
-/// How many roots go into one message: 24 bytes each, so 100 KB.
+/// Maximum number of Merkle roots per message: 100 KB at 24 bytes each.
 const MAX_ROOTS: usize = 4096;
-/// How long an answer about roots may take. After that, the next round asks again.
+/// Timeout for a root comparison. The next round retries it.
 const ROOTS_TIMEOUT_MS: u64 = 10_000;
 
-/// The id of a session of this node.
+/// Node-local id of an anti-entropy session.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct SessionId(pub u64);
 
-/// The roots about which a peer was asked.
+/// A Merkle root comparison that awaits the peer's response.
 struct AskedRoots {
     peer: NodeId,
     roots: Vec<(Partition, Class)>,
-    /// How far this node's log had come in them.
+    /// The local change log positions that the roots reflect.
     reached: Option<LogReached>,
     due_ms: u64,
-    /// Whether the refill waits for the result.
+    /// Whether a rebuild waits for the result.
     fills: bool,
 }
 
-/// A session, and how many of the rows that it applies are not stored yet.
+/// An anti-entropy session in progress, with the number of fetched rows that are not stored yet.
 struct Running {
     session: Session,
     storing: usize,
     failed: bool,
 }
 
-/// The comparisons of this node.
+/// Schedules this node's Merkle root comparisons and anti-entropy sessions.
 #[derive(Default)]
 pub(crate) struct Exchange {
     sessions: BTreeMap<SessionId, Running>,
-    /// The differences that wait for a session, with the number of items that the peer has.
+    /// Differing trees that wait for a session, each with the peer's item count.
     waiting: VecDeque<(Difference, u64)>,
-    /// When the roots are next compared with each peer.
+    /// When the next root comparison with each peer is due.
     rounds: BTreeMap<NodeId, u64>,
     roots: BTreeMap<MessageId, AskedRoots>,
 }
 
 impl Exchange {
-    /// Whether no session is under way or waits.
+    /// Returns whether no session is running or queued.
     pub fn is_at_rest(&self) -> bool {
         self.sessions.is_empty() && self.waiting.is_empty()
     }
 
-    /// Whether a session about this partition began at this time or before.
+    /// Returns whether a running session for `partition` started at or before `cutoff_ms`.
     pub fn has_since(&self, partition: Partition, begun_by_ms: u64) -> bool {
         let mut sessions = self.sessions.values().map(|running| &running.session);
         sessions.any(|session| {
@@ -80,7 +81,7 @@ impl Exchange {
         sessions.any(|running| running.session.about == difference)
     }
 
-    /// Time passed.
+    /// Starts due rounds, times out root comparisons and advances the sessions.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &Trees) {
         self.begin_rounds(io, trees);
         let now_ms = io.now.monotonic_ms;
@@ -97,9 +98,9 @@ impl Exchange {
         self.run_sessions(io, trees);
     }
 
-    // Rounds.
+    // Merkle root comparison.
 
-    /// Compares roots with every peer whose turn it is.
+    /// Starts a root comparison with every live peer whose round is due.
     fn begin_rounds(&mut self, io: &mut Io<'_>, trees: &Trees) {
         let now_ms = io.now.monotonic_ms;
         let interval_ms = io.upkeep.exchange_interval_ms.max(1);
@@ -107,17 +108,18 @@ impl Exchange {
         let Some(ring) = cluster.ring() else {
             return;
         };
-        // A layout's nodes are sorted, and there may be a thousand of them.
+        // Use binary search: a layout's nodes are sorted, and there may be a thousand.
         let nodes = ring.layout().nodes();
         debug_assert!(nodes.is_sorted());
         let peers = &nodes[nodes.partition_point(|node| *node <= io.me)..];
         self.rounds.retain(|node, _| peers.binary_search(node).is_ok());
         for &peer in peers {
-            // A random delay keeps nodes that started together from asking all at once.
+            // Add jitter, so that nodes that started together do not all compare at once.
             let dice = &mut io.dice;
             let due_ms = self.rounds.entry(peer);
             let due_ms = due_ms.or_insert_with(|| now_ms + dice() % interval_ms);
-            // A node starts with the default interval, before it gets its own setting.
+            // The interval may have shrunk: a node uses the default until its configuration is
+            // applied.
             *due_ms = (*due_ms).min(now_ms + interval_ms);
             if now_ms < *due_ms || !cluster.is_up(peer) {
                 continue;
@@ -136,8 +138,8 @@ impl Exchange {
         }
     }
 
-    /// Asks a peer which of these trees differ from its own. `fills`: the refill waits for the
-    /// answer.
+    /// Sends the roots of the given trees to `peer` for comparison. `for_rebuild` is true if a
+    /// rebuild waits for the result.
     pub fn ask_roots(
         &mut self,
         io: &mut Io<'_>,
@@ -169,7 +171,7 @@ impl Exchange {
         }
     }
 
-    /// The peer says which trees differ.
+    /// Handles the response to a root comparison, and queues a session for each tree that differs.
     pub fn on_roots(&mut self, io: &mut Io<'_>, trees: &Trees, id: MessageId, answer: Answered) {
         let (verdicts, reached) = match answer {
             Ok(Answer::Roots(verdicts)) => (verdicts, None),
@@ -201,7 +203,8 @@ impl Exchange {
         self.run_sessions(io, trees);
     }
 
-    /// A difference waits for a session. Returns true when there is no room for it.
+    /// Queues a differing tree for a session, at the front if a rebuild needs it. Returns true if
+    /// the queue is full.
     fn wait(&mut self, io: &mut Io<'_>, difference: Difference, items: u64, fills: bool) -> bool {
         if self.is_running(difference) {
             return false;
@@ -224,7 +227,7 @@ impl Exchange {
         false
     }
 
-    /// The peer does not answer about roots.
+    /// Handles a failed or timed-out root comparison, and notifies the rebuild if it was waiting.
     pub fn on_roots_lost(&mut self, io: &mut Io<'_>, id: MessageId) {
         let Some(asked) = self.roots.remove(&id).filter(|asked| asked.fills) else {
             return;
@@ -235,13 +238,14 @@ impl Exchange {
         }
     }
 
-    // Sessions.
+    // Anti-entropy sessions.
 
     fn run_sessions(&mut self, io: &mut Io<'_>, trees: &Trees) {
         let now_ms = io.now.monotonic_ms;
         let ids: Vec<SessionId> = self.sessions.keys().copied().collect();
         if io.cluster.membership.is_removed(io.me) {
-            // A stalled session could resume after this node has left, and fetch rows again.
+            // Abort all sessions: a stalled one could resume after this node was removed, and fetch
+            // rows again.
             self.waiting.clear();
             for id in ids {
                 self.end_session(io, id, false);
@@ -268,7 +272,7 @@ impl Exchange {
         }
     }
 
-    /// Calls a session, and carries out the action that it returns.
+    /// Runs `step` on a session and executes the action that it returns.
     fn with_session(
         &mut self,
         io: &mut Io<'_>,
@@ -313,13 +317,13 @@ impl Exchange {
         io.errand(Errand::Compared(session.about, begun_ms));
     }
 
-    /// A row that the session fetched is stored, or could not be.
+    /// Handles the result of storing one row that a session fetched.
     pub fn on_taken_in(&mut self, io: &mut Io<'_>, trees: &Trees, id: SessionId, stored: bool) {
         let now_ms = io.now.monotonic_ms;
         self.with_session(io, id, |running| {
             running.failed |= !stored;
             running.storing = running.storing.saturating_sub(1);
-            // While rows wait for their turn at the store, the answer is not overdue.
+            // Extend the session's deadline while its rows are queued for the local store.
             running.session.extend(now_ms);
             match running.failed {
                 _ if running.storing > 0 => None,
@@ -329,7 +333,7 @@ impl Exchange {
         });
     }
 
-    /// The store has what a session asked for.
+    /// Passes the result of a store read to the session that requested it.
     pub fn on_stored(&mut self, io: &mut Io<'_>, trees: &Trees, id: SessionId, reply: Stored) {
         let now_ms = io.now.monotonic_ms;
         let cluster = io.cluster;
@@ -344,7 +348,7 @@ impl Exchange {
         });
     }
 
-    /// The peer has answered a session.
+    /// Passes a peer's response to its session. A rejection fails the session.
     pub fn on_answer(&mut self, io: &mut Io<'_>, trees: &Trees, id: SessionId, answer: Answered) {
         let now_ms = io.now.monotonic_ms;
         self.with_session(io, id, |Running { session, .. }| match answer {
@@ -353,7 +357,7 @@ impl Exchange {
         });
     }
 
-    /// The peer will not answer a session.
+    /// Fails a session whose request or response was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, id: SessionId) {
         self.with_session(io, id, |running| Some(running.session.fail()));
     }

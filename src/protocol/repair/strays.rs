@@ -1,10 +1,14 @@
-//! Strays: rows of partitions that this node does not own. It hands them to their owners.
+//! Hands off misplaced rows (rows of partitions that this node does not own) to their primaries.
 //!
-//! This one rule repairs the effects of joins, departures, lost gossip and forgotten hints.
-//! Promises: a stray is forgotten only after every owner holds its state durably, and only if it
-//! still has that state; nothing is moved while a change of layout is under way, or while one of
-//! its owners is down; one batch is under way at a time, and after each the sweep rests in
-//! proportion to what it moved.
+//! This one mechanism cleans up after joins, departures, lost gossip and lost hints.
+//!
+//! Guarantees:
+//!
+//! - A misplaced row is deleted only after every primary has stored its state durably, and only if
+//!   it has not changed since.
+//! - No row is moved during a layout change or while one of its primaries is down.
+//! - One batch is in flight at a time, and each is followed by a delay proportional to the bytes
+//!   moved.
 
 use std::collections::VecDeque;
 
@@ -20,12 +24,12 @@ use super::super::siblings::{SiblingSet, StateHash};
 use super::super::trees::{Class, Trees};
 use super::budget::{Chore, Took};
 
-/// How many items are offered to the owners at once.
+/// Number of misplaced items offered to the primaries per batch.
 pub const SWEEP_BATCH: usize = 128;
-/// How long the sweep waits after it failed or found no strays.
+/// Delay before the next check after a handoff failed or found no misplaced rows.
 const PAUSE_MS: u64 = 1_000;
 
-/// What the sweep waits for.
+/// The operation that a handoff of misplaced rows is waiting for.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Stage {
     Listing,
@@ -39,23 +43,23 @@ enum Stage {
 struct Work {
     partition: Partition,
     class: Class,
-    /// The owners that have not confirmed the batch yet, the next one first.
+    /// The primaries that have not confirmed the batch yet. The front one is being contacted.
     owners: VecDeque<NodeId>,
     after: Option<ItemKey>,
-    /// Whether no more items follow this batch.
+    /// Whether this is the partition's last batch.
     last: bool,
     items: Vec<(ItemKey, StateHash)>,
-    /// The items that the first owner lacks.
+    /// Keys that the current primary does not hold in the offered state.
     lacking: Vec<ItemKey>,
     stage: Stage,
-    /// The number of the present step: answers to earlier steps are ignored.
+    /// Identifies the current step, so that responses to earlier steps are ignored.
     step: u64,
     due_ms: u64,
     bytes: u64,
 }
 
-/// How many items this node holds of partitions that it does not own, including those that it keeps
-/// for an owner that is away.
+/// Counts the local items in partitions that this node does not own, including those held as a
+/// fallback for a primary that is down.
 pub(crate) fn count(cluster: &Cluster, trees: &Trees) -> u64 {
     let present = trees.present();
     present
@@ -64,36 +68,36 @@ pub(crate) fn count(cluster: &Cluster, trees: &Trees) -> u64 {
         .sum()
 }
 
-/// The sweep of this node.
+/// Hands off this node's misplaced rows, one partition at a time.
 #[derive(Default)]
 pub(crate) struct Sweep {
     work: Option<Work>,
     not_before_ms: u64,
-    /// The partition and class of the last sweep, so that one that fails does not hold up the
-    /// others.
+    /// The partition and replication factor last attempted. Round-robin order keeps a failing one
+    /// from starving the others.
     last: Option<(Partition, Class)>,
 }
 
 impl Sweep {
-    /// Whether the sweep works on this partition.
+    /// Returns whether a handoff of `partition` is in progress.
     pub fn is_at(&self, partition: Partition) -> bool {
         let here = |work: &Work| work.partition == partition;
         self.work.as_ref().is_some_and(here)
     }
 
-    /// Whether the sweep works on no partition.
+    /// Returns whether no handoff is in progress.
     pub fn is_at_rest(&self) -> bool {
         self.work.is_none()
     }
 
-    /// The stage of the work, if this is its present step.
+    /// Returns the current stage, or `None` if `step_id` is stale.
     fn stage(&self, step: u64) -> Option<Stage> {
         let work = self.work.as_ref();
         work.filter(|work| work.step == step).map(|work| work.stage)
     }
 
-    /// Time passed. `hints_wait` says whether there are hints to deliver: their delivery hands over
-    /// rows at a lower cost, so the sweep waits for it.
+    /// Times out the current handoff or starts the next one. Waits while `has_pending_hints`
+    /// returns true, because hinted handoff moves rows more cheaply.
     pub fn tick(&mut self, io: &mut Io<'_>, trees: &Trees, hints_wait: impl FnOnce() -> bool) {
         let now_ms = io.now.monotonic_ms;
         if let Some(work) = &self.work {
@@ -150,18 +154,20 @@ impl Sweep {
         self.list(io);
     }
 
-    /// Ends the work. The next sweep finds what is left.
+    /// Ends the current handoff. A later one picks up any remaining rows.
     fn stop(&mut self, io: &Io<'_>) {
         self.work = None;
         self.not_before_ms = io.now.monotonic_ms + PAUSE_MS;
     }
 
-    /// Begins the next step of the work, which gets a number of its own.
+    /// Moves the handoff to `stage` with a new step id and deadline. Returns `None` if no handoff
+    /// is in progress.
     fn step(&mut self, io: &mut Io<'_>, stage: Stage) -> Option<(u64, &mut Work)> {
         let now_ms = io.now.monotonic_ms;
         let work = self.work.as_mut()?;
         if matches!(stage, Stage::Listing | Stage::Reading | Stage::Dropping) {
-            // The other steps are the owners' work.
+            // Only local store work is charged to the budget; the other stages run on the
+            // primaries.
             io.budget.begin(Chore::Sweeping, now_ms);
         }
         work.stage = stage;
@@ -182,7 +188,7 @@ impl Sweep {
         io.store(Job::Sweep(step), request);
     }
 
-    /// The store has done what a step asked for.
+    /// Advances the handoff with the store's reply to the current step.
     pub fn on_stored(&mut self, io: &mut Io<'_>, step: u64, reply: Stored) {
         let work = self.work.as_ref().filter(|work| work.step == step);
         let Some((stage, due_ms)) = work.map(|work| (work.stage, work.due_ms)) else {
@@ -215,8 +221,7 @@ impl Sweep {
         work.after = leaves.last().map(|leaf| leaf.key.clone()).or(work.after);
         work.last = done;
         if leaves.iter().any(|leaf| leaf.hash.is_none()) {
-            // A damaged row cannot be handed over. The check of its whole partition decides about
-            // it.
+            // A corrupt row cannot be handed off. Request a partition scrub, which deals with it.
             io.errand(Errand::Suspect(work.partition));
         }
         work.items = leaves
@@ -227,7 +232,7 @@ impl Sweep {
         let ring = cluster.only_ring();
         let owners = ring.map(|ring| owners(ring, work.partition, work.class));
         work.owners = owners.into_iter().flatten().copied().collect();
-        // The layout may have changed meanwhile, and this node may own the partition.
+        // The layout may have changed in the meantime, so this node may now own the partition.
         let is_stray = !work.owners.is_empty() && !work.owners.contains(&io.me);
         let (empty, last) = (work.items.is_empty(), work.last);
         self.work = is_stray.then_some(work);
@@ -238,7 +243,7 @@ impl Sweep {
         }
     }
 
-    /// Gives the first owner rows that it lacks.
+    /// Sends the current primary the rows that it is missing.
     fn give(&mut self, io: &mut Io<'_>, rows: Vec<(ItemKey, SiblingSet)>, done: bool) {
         let Some(work) = &mut self.work else {
             return;
@@ -265,7 +270,7 @@ impl Sweep {
         }
     }
 
-    /// A batch is handed over: the sweep rests in proportion to what it moved, and goes on.
+    /// Continues after a completed batch, with a delay proportional to the bytes sent.
     fn rest(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         let Some(work) = &mut self.work else {
@@ -276,7 +281,7 @@ impl Sweep {
             self.stop(io);
             self.not_before_ms = now_ms + rest_ms;
         } else if rest_ms > 0 || !io.budget.may_begin(Chore::Sweeping, now_ms) {
-            // After the rest, the next sweep finds what is left.
+            // A new handoff picks up the remaining rows after the delay.
             self.work = None;
             self.not_before_ms = now_ms + rest_ms;
         } else {
@@ -301,7 +306,7 @@ impl Sweep {
                 let ask = Ask::Holds { partition, items };
                 io.question(owner, Asker::Sweep(step), ask);
             }
-            // Every owner holds all of these items.
+            // Every primary has confirmed the batch, so delete the local rows.
             None => {
                 let request = StoreRequest::Forget { partition, items, hints: true };
                 io.store(Job::Sweep(step), request);
@@ -333,7 +338,7 @@ impl Sweep {
         io.store(Job::Sweep(step), request);
     }
 
-    /// An owner has answered a step.
+    /// Advances the handoff with a primary's response to the current step.
     pub fn on_answer(&mut self, io: &mut Io<'_>, step: u64, answer: Answered) {
         let stage = self.stage(step);
         let (Some(stage), Some(work)) = (stage, &mut self.work) else {
@@ -353,7 +358,7 @@ impl Sweep {
         }
     }
 
-    /// An owner will not answer a step.
+    /// Aborts the handoff if the current step's request or response was lost.
     pub fn on_lost(&mut self, io: &mut Io<'_>, step: u64) {
         if self.stage(step).is_some() {
             self.stop(io);

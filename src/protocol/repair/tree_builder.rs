@@ -1,7 +1,7 @@
-//! Builds a node's trees: from its rows, a few at a time, and with every change.
+//! Maintains a node's Merkle trees by scanning its rows in batches and by applying each row change.
 //!
-//! Promises: trees follow the rows as [`trees`](super::super::trees) says; a damaged row is
-//! reported once its whole partition was checked.
+//! Guarantees: the trees track the rows as [`trees`](super::super::trees) describes. Corrupt rows
+//! are reported once their entire partition has been scanned.
 
 use std::collections::BTreeSet;
 
@@ -12,52 +12,52 @@ use super::super::io::{Errand, Io, Job};
 use super::super::trees::{LEAVES_PER_REQUEST, Trees};
 use super::budget::{Chore, Took};
 
-/// After how many exchange intervals the node derives all trees from the rows again. With an
-/// interval of a minute and a million rows, that takes some seconds of one core in ten minutes.
+/// Number of anti-entropy intervals between full rescans of the rows. With a one-minute interval
+/// and a million rows, this costs a few CPU seconds every ten minutes.
 const INTERVALS_PER_DERIVATION: u64 = 10;
 
-/// How many leaves are derived at once while the node serves clients: this holds up the writer of
-/// the partition's file for a fraction of a millisecond.
+/// Merkle leaves computed per batch under client load. A batch blocks the writer of the partition's
+/// file for a fraction of a millisecond.
 const POLITE_LEAVES: usize = 64;
 
-/// A node's trees, and the derivation that is under way.
+/// Owns a node's Merkle trees and drives the store scans that build them.
 #[derive(Default)]
 pub(crate) struct TreeBuilder {
     trees: Trees,
-    /// Rows that the present derivation found damaged.
+    /// Corrupt rows found by the current partition scan.
     damaged: BTreeSet<ItemKey>,
-    /// When the store was last asked for leaves.
+    /// When the latest request for leaves was sent to the store.
     begun_ms: u64,
 }
 
 impl TreeBuilder {
-    /// The present trees.
+    /// Returns the current Merkle trees.
     pub fn trees(&self) -> &Trees {
         &self.trees
     }
 
-    /// The classes of items may have changed: every tree is built again.
+    /// Discards all trees so that they are rebuilt, because replication factors may have changed.
     pub fn forget_all(&mut self) {
         self.trees.forget_all();
     }
 
-    /// The store has answered how far its log of changes has come.
+    /// Records the change log position reported by the store.
     pub fn set_reached(&mut self, reached: Reached) {
         self.trees.set_reached(reached);
     }
 
-    /// A row of this node changed.
+    /// Applies a local row change to its Merkle tree.
     pub fn on_change(&mut self, io: &mut Io<'_>, change: &LeafChange) {
         let class = io.cluster.class_of(change.key.table());
         self.trees.on_change(change, class);
     }
 
-    /// Rows of this partition may be damaged: the whole partition is checked soon.
+    /// Schedules an early scan of a partition that may have corrupt rows.
     pub fn suspect(&mut self, partition: Partition) {
         self.trees.suspect(partition);
     }
 
-    /// Time passed.
+    /// Picks up the ring's partition count and continues building trees.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         if let Some(ring) = io.cluster.ring() {
             self.trees.set_partitions(ring.layout().partitions());
@@ -65,7 +65,7 @@ impl TreeBuilder {
         self.derive(io);
     }
 
-    /// Asks the store for the next leaves, if it is time.
+    /// Requests the next batch of leaves from the store, if one is due and the budget allows it.
     fn derive(&mut self, io: &mut Io<'_>) {
         let upkeep = io.upkeep;
         let every_ms = upkeep
@@ -88,7 +88,8 @@ impl TreeBuilder {
         }
     }
 
-    /// The store has the leaves.
+    /// Adds a batch of leaves from the store to the trees, and reports corrupt rows once the
+    /// partition is complete.
     pub fn on_leaves(&mut self, io: &mut Io<'_>, reply: Stored) {
         let took = Took { begun_ms: self.begun_ms, now_ms: io.now.monotonic_ms };
         let (leaves, done) = match reply {

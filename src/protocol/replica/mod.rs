@@ -1,5 +1,5 @@
-//! What a node does for its peers, as one replica of their items. [`kinfold_causality::replica`]
-//! says what each change makes of a row.
+//! The replica side of the protocol: handlers for requests from peers.
+//! [`kinfold_causality::replica`] defines how each mutation changes a row.
 
 pub(super) mod peer_requests;
 pub(super) mod peers;

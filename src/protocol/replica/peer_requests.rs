@@ -1,8 +1,9 @@
-//! Answers peers that compare trees, sweep strays, call votes or go through a table.
+//! Handles peer requests for anti-entropy, handoff of misplaced rows, GC and expiry votes, and
+//! table scans.
 //!
-//! Promises: each question is answered from what is stored at that moment, or refused; rows that a
-//! peer gives are durable before the answer says so; a bounded number of questions is in hand, and
-//! the node refuses more at once.
+//! Guarantees: each request is either served from the current stored state or rejected. Pushed rows
+//! are durable before they are acknowledged. The number of pending requests is bounded, and excess
+//! requests are rejected immediately.
 
 mod changes;
 mod scans;
@@ -24,20 +25,19 @@ use super::super::scan::Scan;
 use super::super::siblings::{SiblingSet, StateHash};
 use super::super::trees::{Class, Trees};
 
-/// How many questions that need the store are in hand at most, including those that wait for their
-/// turn. Each holds up to `MAX_BATCH_BYTES` of values, and the part of the last row that exceeds
-/// it.
+/// Maximum number of pending peer requests that need the store, including deferred ones. Each holds
+/// up to `MAX_BATCH_BYTES` of values, plus the excess of its last row.
 pub const MAX_ANSWERING: usize = 32;
 
-/// A node that had no tick for this long was asleep: stopped, swapped out, or without processor
-/// time.
+/// A gap this long between ticks means that the process was paused: stopped, swapped out or starved
+/// of CPU.
 const ASLEEP_MS: u64 = 1_000;
 
-/// The node that asked and the id of its question. It may be this node itself, which is an owner
-/// like any other.
+/// The node that sent a request, and the request's id. The sender may be this node, which is a
+/// replica like any other.
 type Asker = (NodeId, MessageId);
 
-/// A question whose answer waits for the store.
+/// A peer request that is waiting for the store.
 #[derive(Debug)]
 struct Question {
     asker: Asker,
@@ -52,7 +52,7 @@ enum What {
         partition: Partition,
         theirs: Vec<(ItemKey, StateHash)>,
     },
-    /// The comparison is made; the store reads the rows.
+    /// The leaves have been compared, and the store is reading the rows to send back.
     Compared {
         wants: Vec<u32>,
         more: bool,
@@ -67,7 +67,8 @@ enum What {
     Holds {
         items: Vec<(ItemKey, StateHash)>,
     },
-    /// The store counts the hints of the partition, and then reads its tombstones.
+    /// First stage of a tombstone GC vote: the store counts the partition's hints. The tombstones
+    /// are read next.
     VoteHints {
         partition: Partition,
         items: Vec<(ItemKey, StateHash)>,
@@ -86,15 +87,16 @@ enum What {
     },
     Scan {
         partition: Partition,
-        /// The kind of work for which the scan is charged, if no client waits for it.
+        /// The task that the scan is charged to, or `None` for a foreground scan.
         chore: Option<Chore>,
     },
     Follow,
 }
 
 impl What {
-    /// The kind of work for which the question's step at the store is charged. Given rows are
-    /// charged where they are stored, and a client waits for a survey.
+    /// Returns the background task that this operation's store work is charged to. Returns `None`
+    /// if it is not charged here: pushed rows are charged on ingest, and a client waits for a
+    /// legacy scan.
     fn chore(&self) -> Option<Chore> {
         match self {
             What::Compare { .. } | What::Compared { .. } | What::Pull { .. } => {
@@ -109,7 +111,7 @@ impl What {
     }
 }
 
-/// Those of these items that are stored in exactly this state, by their place.
+/// Returns the indexes of the `items` whose state hash matches their entry in `leaves`.
 fn same(items: &[(ItemKey, StateHash)], leaves: &[Leaf]) -> Vec<u32> {
     let holds = |(key, hash): &(ItemKey, StateHash)| {
         leaves
@@ -119,32 +121,32 @@ fn same(items: &[(ItemKey, StateHash)], leaves: &[Leaf]) -> Vec<u32> {
     items.iter().zip(0u32..).filter(|(item, _)| holds(item)).map(|(_, place)| place).collect()
 }
 
-/// The questions in hand.
+/// Serves requests from peers and tracks the pending ones.
 #[derive(Default)]
 pub(crate) struct PeerRequests {
     questions: BTreeMap<u64, Question>,
-    /// The questions that wait until work without a client may go on.
+    /// Requests that wait for the background budget.
     deferred: VecDeque<(Asker, What, StoreRequest)>,
-    /// How many of all these questions are scans, which have a limit of their own.
+    /// Number of pending requests that are scans or change feed reads, which have a separate limit.
     scans: usize,
-    /// Since when this node has been running without a pause.
+    /// Monotonic time since which this process has run without a pause.
     awake_since_ms: u64,
     ticked_ms: u64,
 }
 
 impl PeerRequests {
-    /// The state of a node that starts.
+    /// Creates the handler for a node that starts at `now_ms`.
     pub fn new(now_ms: u64) -> Self {
         PeerRequests { awake_since_ms: now_ms, ticked_ms: now_ms, ..PeerRequests::default() }
     }
 
-    /// How many questions are in hand, without scans for pages.
+    /// Returns the number of pending requests, excluding scans and change feed reads.
     pub fn len(&self) -> usize {
         self.questions.len() + self.deferred.len() - self.scans
     }
 
-    /// Time passed. A process that did not run for a while may have old messages in its buffers,
-    /// and must say so when a peer asks what it still has in hand.
+    /// Detects process pauses and starts deferred requests. A process that was paused may have
+    /// stale messages in its buffers, so it must object in tombstone GC votes.
     pub fn tick(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
         if now_ms > self.ticked_ms + ASLEEP_MS {
@@ -154,9 +156,9 @@ impl PeerRequests {
         self.begin_deferred(io);
     }
 
-    /// A node asks. `is_unsettled` is called for votes only: it says whether strays of this
-    /// partition are being moved, or whether this node has work on it under way that is older than
-    /// this time.
+    /// Handles a repair request from a peer. `has_pending_work` is called only for tombstone GC
+    /// votes: it returns whether the partition's misplaced rows are being handed off, or work on it
+    /// that started by the given time is still in flight.
     pub fn on_ask(
         &mut self,
         io: &mut Io<'_>,
@@ -203,7 +205,8 @@ impl PeerRequests {
             }
             Ask::Vote { partition, class, layout, aged_ms, items } => {
                 let may_vote = self.may_vote(io, trees, partition, class, layout, aged_ms);
-                // The first vote only asks whether all owners hold the same.
+                // The first GC vote checks only that all primaries hold the same tombstones, so it
+                // ignores the age of in-flight work.
                 let old_ms = io.now.monotonic_ms.saturating_sub(io.upkeep.reap_after_ms);
                 let old_ms = (aged_ms > 0).then_some(old_ms);
                 match may_vote.filter(|_| !is_unsettled(partition, old_ms)) {
@@ -223,7 +226,7 @@ impl PeerRequests {
                 let request = rows_of(partition, &items);
                 self.look_up(io, asker, What::Ended { items }, request);
             }
-            // This node is being filled: a row that it lacks would count as absent.
+            // The partition is being rebuilt, so a row not copied yet would be reported as absent.
             Ask::Survey { partition, .. } if !io.cluster.is_filled(partition) => {
                 reply(io, asker, not_ready("it does not hold its data yet"));
             }
@@ -236,16 +239,16 @@ impl PeerRequests {
         }
     }
 
-    /// Asks the store when work without a client may go on.
+    /// Queues a store request until the background budget allows it.
     fn defer(&mut self, io: &mut Io<'_>, asker: Asker, what: What, request: StoreRequest) {
         self.deferred.push_back((asker, what, request));
         self.begin_deferred(io);
     }
 
-    /// Begins with waiting questions, if the budget allows it.
+    /// Starts deferred requests as far as the background budget allows.
     fn begin_deferred(&mut self, io: &mut Io<'_>) {
         let now_ms = io.now.monotonic_ms;
-        // Pages are expensive, and repair must not wait for them.
+        // Background scans are expensive, so repair reads must not queue behind them.
         for chore in [Chore::Reading, Chore::Paging] {
             let is_such = |(_, what, _): &(Asker, What, StoreRequest)| what.chore() == Some(chore);
             while let Some(place) = self.deferred.iter().position(is_such) {
@@ -260,7 +263,7 @@ impl PeerRequests {
         }
     }
 
-    /// A peer gives rows. The answer follows when they are stored.
+    /// Queues rows pushed by a peer. The response is sent once they are stored.
     fn take_in(
         &mut self,
         io: &mut Io<'_>,
@@ -276,7 +279,8 @@ impl PeerRequests {
         io.errand(Errand::TakeIn(Bringer::Question(number), partition, rows));
     }
 
-    /// Whether this node is one of the owners; none if it must not agree that anything is reaped.
+    /// Returns `None` if this node must vote against purging tombstones, and otherwise whether it
+    /// is a primary of the partition.
     fn may_vote(
         &self,
         io: &Io<'_>,
@@ -288,7 +292,7 @@ impl PeerRequests {
     ) -> Option<bool> {
         let cluster = io.cluster;
         let ring = cluster.only_ring()?;
-        // A table that this node does not know yet may have rows here all the same.
+        // This node may hold rows of a table that is not in its catalog yet.
         if !cluster.classes().contains(&class) {
             return None;
         }
@@ -318,7 +322,7 @@ impl PeerRequests {
         io.store(Job::Answer(number), request);
     }
 
-    /// A row that a peer gave is stored, or could not be.
+    /// Handles the result of storing one pushed row, and responds after the last one.
     pub fn on_taken_in(&mut self, io: &mut Io<'_>, number: u64, stored: Stored) {
         let Some(question) = self.questions.get_mut(&number) else {
             return;
@@ -336,7 +340,8 @@ impl PeerRequests {
         }
     }
 
-    /// The store has returned what an answer needs.
+    /// Continues a pending request with the store's reply: sends the response or issues the next
+    /// store request.
     pub fn on_stored(&mut self, io: &mut Io<'_>, number: u64, stored: Stored) {
         let Some(question) = self.questions.remove(&number) else {
             return;
@@ -426,8 +431,7 @@ impl PeerRequests {
     }
 }
 
-/// Those of these items that are stored in exactly this state and satisfy the condition, by their
-/// place.
+/// Returns the indexes of the `items` whose row has the same state hash and satisfies `predicate`.
 fn held(
     items: &[(ItemKey, StateHash)],
     rows: &[(ItemKey, SiblingSet)],
@@ -442,7 +446,7 @@ fn held(
     places.filter(|(item, _)| is_held(item)).map(|(_, place)| place).collect()
 }
 
-/// The request for the rows of these items.
+/// Builds the store request that reads the rows of `items`.
 fn rows_of(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
     StoreRequest::ReadMany {
         partition,
@@ -451,7 +455,7 @@ fn rows_of(partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest
     }
 }
 
-/// The request for the leaves of at least these items.
+/// Builds the store request that reads the Merkle leaves of all buckets that contain `items`.
 fn leaves_of(trees: &Trees, partition: Partition, items: &[(ItemKey, StateHash)]) -> StoreRequest {
     let width = trees.width().max(merkle::MIN_WIDTH);
     let mut buckets: Vec<u32> =
@@ -462,13 +466,14 @@ fn leaves_of(trees: &Trees, partition: Partition, items: &[(ItemKey, StateHash)]
         partition,
         buckets,
         width,
-        // Other items lie in the same buckets. Items that do not fit count as lacking, which costs
-        // a repetition.
+        // The buckets also contain other items. An item beyond the limit is reported as missing,
+        // which only costs a redundant transfer.
         limit: 8 * MAX_LEAVES,
     }
 }
 
-/// The answer with those of the rows that belong to the table and are wanted.
+/// Builds a response with the rows of `table` that have siblings, or all of its rows if
+/// `include_single_versions` is set.
 fn surveyed(
     table: TableId,
     singles: bool,

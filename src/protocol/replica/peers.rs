@@ -1,7 +1,7 @@
-//! Reads and writes of this node's own replica that another node coordinates.
+//! Serves reads and writes of the local replica for coordinators on other nodes.
 //!
-//! Promises: a replica acknowledges only what its store has committed; a replica that failed to
-//! read says so, and never that it holds nothing.
+//! Guarantees: a replica acknowledges only committed writes. A failed read is reported as an error,
+//! never as an absent item.
 
 use super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
 use super::super::id::{ItemKey, NodeId, Partition};
@@ -10,9 +10,9 @@ use super::super::message::{Message, MessageId, ReadAnswer, Refusal};
 use super::super::sabotage::{Variant, broken};
 use super::super::siblings::{SiblingSet, StateHash};
 
-/// The refusal for a peer that asks for more than this node may do. A node that is unfit neither
-/// gives nor takes data. While it is being refilled, a node accepts writes but refuses reads: a
-/// missing row may not have been copied yet.
+/// Returns the rejection to send if this node cannot serve `message`, or `None` if it can. A node
+/// that is not an active cluster member rejects all data requests. A rebuilding node accepts writes
+/// but rejects reads, because a missing row may not have been copied yet.
 pub(crate) fn refuses(io: &mut Io<'_>, message: &Message) -> Option<Message> {
     let fit = io.cluster.membership.is_fit();
     let refusal = |why: &str| Refusal::NotReady(why.to_owned());
@@ -37,7 +37,7 @@ pub(crate) fn refuses(io: &mut Io<'_>, message: &Message) -> Option<Message> {
     }
 }
 
-/// The row was read, or could not be.
+/// Responds to a coordinator's read with the store's result.
 pub(crate) fn on_row(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
@@ -49,7 +49,7 @@ pub(crate) fn on_row(
             Ok(ReadAnswer::State(row.map(|(row, _)| row.set).unwrap_or_default()))
         }
         Ok(StoreReply::State(state)) => {
-            // A row may hold only its memory of minting, without any state.
+            // A row may hold only its dot allocation record and no item state.
             let hash = state.unwrap_or(StateHash::OF_NOTHING);
             Ok(ReadAnswer::Hash { hash, is_empty: hash == StateHash::OF_NOTHING })
         }
@@ -60,7 +60,8 @@ pub(crate) fn on_row(
     io.send(from, Message::ReadAnswer { id, answer });
 }
 
-/// A coordinator asks this node to store a write, as a stand-in for `hint_for` if that is set.
+/// Stores a write from a coordinator. If `hint_for` is set, this node is a fallback for that
+/// primary and also stores a hint.
 pub(crate) fn on_write(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
@@ -75,7 +76,7 @@ pub(crate) fn on_write(
         io.send(from, Message::WriteAnswer { id, answer });
         return;
     }
-    // A hint for this node itself is not needed: the write has arrived.
+    // A node needs no hint for itself: the write has reached its target.
     let hint_for = hint_for.filter(|primary| *primary != io.me);
     if broken(Variant::AckBeforeCommit) {
         let answer = Ok(());
@@ -88,7 +89,7 @@ pub(crate) fn on_write(
     io.store(job, request);
 }
 
-/// The write is stored, or is not.
+/// Responds to a coordinator's write with the store's result.
 pub(crate) fn on_written(
     io: &mut Io<'_>,
     (from, id): (NodeId, MessageId),
@@ -108,8 +109,8 @@ pub(crate) fn on_written(
     io.send(from, Message::WriteAnswer { id, answer });
 }
 
-/// What a coordinator is told when the store failed. An exchange replaces a row that cannot be
-/// read, once the trees know of it.
+/// Converts a store error into a rejection for the coordinator. On corruption, schedules a
+/// partition scrub so that anti-entropy replaces the row.
 fn refusal(io: &mut Io<'_>, partition: Partition, error: StoreError) -> Refusal {
     match error {
         StoreError::Overloaded => Refusal::Overloaded,

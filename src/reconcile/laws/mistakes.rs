@@ -1,6 +1,6 @@
-//! Runs the law check on classic mistakes, each as a real module: the test checks which law it
-//! breaks, that the seed replays the counterexample, and that this is small. It also compares
-//! `docs/mistakes.md`, which is written from these modules.
+//! Runs the law check on modules with common merge bugs. Verifies which law each violates, and that
+//! the counterexample is small and reproducible from its seed. Also generates the documentation
+//! page for these modules and checks that it is current.
 
 use std::fmt::Write;
 use std::fs;
@@ -10,21 +10,21 @@ use super::tests::Ready;
 use super::{Counterexample, Law, Verdict};
 use crate::wasm::SandboxLimits;
 
-/// The check finds each mistake with any of these seeds. The first one writes the page.
+/// Every bug must be found with each of these seeds. The first is used for the generated page.
 const SEEDS: [u64; 2] = [1, 1 << 40];
-/// How many cases are enough.
+/// Enough test cases to find every bug.
 const CASES: u64 = 400;
-/// The fuel of a call. It is small, so that an endless loop is recognized soon.
+/// Fuel limit per call, kept low so that infinite loops are detected quickly.
 const FUEL: u64 = 60_000_000;
-/// A module that takes memory without end burns more before it has all of it.
+/// The `memory_hog` module needs extra fuel to reach the memory limit.
 const HOG_FUEL: u64 = 2_000_000_000;
 
-/// A guest of `reconcilers/bad/mistakes/examples`, and the law that it breaks.
+/// A deliberately buggy example module, and the law violation expected from it.
 struct Mistake {
     name: &'static str,
-    /// Any of these laws: the seed decides which violation is found first.
+    /// The laws that the module violates. The seed determines which violation is found first.
     laws: &'static [Law],
-    /// Some words of the hint, or of the failure.
+    /// A substring expected in the counterexample's hint or error message.
     says: &'static str,
     fuel: u64,
 }
@@ -66,7 +66,8 @@ impl Mistake {
         Ready::new(&bytes, self.fuel)
     }
 
-    /// The beginning of its file: the mistake, and why it looks right.
+    /// Returns the first two paragraphs of the module's doc comment: the bug, and why the code
+    /// looks correct.
     fn told(&self) -> (String, String) {
         let path = format!("reconcilers/bad/mistakes/examples/{}.rs", self.name);
         let source = fs::read_to_string(below_root(&path)).expect("its source");
@@ -98,13 +99,13 @@ fn every_mistake_is_found_on_every_seed_and_shown_small() {
             assert!(found.siblings.len() <= 3, "{told}");
             let sizes = found.siblings.iter().filter_map(|one| one.value.as_ref());
             assert!(sizes.map(Vec::len).max() <= Some(48), "{told}");
-            // The seed finds the same counterexample again, byte for byte.
+            // The same seed reproduces exactly the same counterexample.
             assert_eq!(mistake.found(&module, seed, found.case + 1), found);
         }
     }
 }
 
-/// The page, from the sources and the check's reports.
+/// Generates the documentation page from the modules' doc comments and law check reports.
 fn page() -> String {
     let mut page = String::from(
         "# Mistakes, and what the law check says of them
@@ -131,7 +132,7 @@ no longer what it says.
         let heading = name.replace('_', " ");
         let file = format!("reconcilers/prebuilt/test/mistakes/{name}.wasm");
         let text = found.tell(&format!("kinfold reconciler check {file}"));
-        // The page names the limit of a node, which a test need not burn.
+        // Show the production fuel limit instead of the test's lower one.
         let theirs = SandboxLimits::default().fuel;
         let text = text.replace(&format!("limit {FUEL}"), &format!("limit {theirs}"));
         writeln!(

@@ -1,4 +1,4 @@
-//! The check rejects bad modules and passes good ones.
+//! Tests that the law check rejects incorrect merge functions and accepts correct ones.
 
 use std::cell::Cell;
 use std::sync::Arc;
@@ -14,14 +14,14 @@ fn report(module: &[u8], seed: u64, cases: u64) -> Report {
     Ready::new(module, SandboxLimits::default().fuel).report(seed, cases)
 }
 
-/// A module that is ready to be checked.
+/// A compiled module and its sandbox, ready for a law check.
 pub(super) struct Ready {
     sandbox: Sandbox,
     loaded: Arc<Loaded>,
 }
 
 impl Ready {
-    /// This module, with this limit for each call.
+    /// Compiles `module` with the given fuel limit per call.
     pub(super) fn new(module: &[u8], fuel: u64) -> Self {
         let limits = SandboxLimits { fuel, ..SandboxLimits::default() };
         let sandbox = Sandbox::new(limits, None).expect("a sandbox");
@@ -53,7 +53,7 @@ fn the_built_ins_are_lawful() {
                 Verdict::Unchecked { reason } => panic!("{name}: {reason}"),
                 Verdict::Violated(counterexample) => panic!("{name}: {counterexample}"),
             }
-            // Sequences grow with what is inserted, and the check says so.
+            // Sequence CRDTs grow with every insertion, so a note about state growth is expected.
             let grows = ["list", "text"].contains(name);
             let is_expected = |note: &String| grows && note.starts_with("a state grows");
             let notes = &report.notes;
@@ -72,12 +72,13 @@ fn a_module_that_strings_values_together_is_caught_and_told_plainly() {
     let json = found.to_json();
     assert_eq!(json["seed"], 42);
     assert!(json["hint"].as_str().expect("a hint").contains("one after the other"));
-    // The seed finds the same counterexample again.
+    // The same seed reproduces the counterexample.
     let again = report(MISBEHAVE, 42, found.case + 1).verdict;
     assert_eq!(again, Verdict::Violated(found));
 }
 
-/// On a busy machine the time of a check ends anywhere, also between a fold and the question what it means.
+/// On a busy host, a law check can time out at any point, including between a merge and the
+/// comparison of its result.
 #[test]
 fn a_check_that_is_cut_short_blames_no_lawful_module() {
     let unsorted = include_bytes!("../../../reconcilers/prebuilt/test/unsorted.wasm");

@@ -1,4 +1,4 @@
-//! Tests of items that fail, of modules that fail, and of how their quarantine ends.
+//! Tests of per-item backoff, module quarantine and recovery from quarantine.
 
 use bytes::Bytes;
 
@@ -8,7 +8,7 @@ use crate::protocol::effect::{GuestSibling, Operation};
 use crate::protocol::id::{NodeId, TableId};
 use crate::protocol::siblings::Version;
 
-/// A ward, and a clock that the test moves.
+/// A quarantine tracker with a manual clock and a count of admitted requests.
 #[derive(Default)]
 struct World {
     ward: Ward,
@@ -49,7 +49,7 @@ fn request(module: &str, key: &str, dots: &[u64]) -> GuestRequest {
 }
 
 impl World {
-    /// Makes one request; `fared` is its result if the module runs.
+    /// Submits a request, and reports `outcome` if it is admitted.
     fn ask(&mut self, request: &GuestRequest, fared: Fared<'_>) -> Admission {
         let case = Case::of(request);
         let admission = self.ward.admit(&case, self.now);
@@ -71,7 +71,7 @@ impl World {
         trouble.is_some_and(|trouble| trouble.quarantined_since_us.is_some())
     }
 
-    /// A module that fails on everything.
+    /// Reports failures for enough items to quarantine `module`.
     fn break_module(&mut self, module: &str) {
         for key in 0..QUARANTINE_ITEMS {
             self.ask(&request(module, &key.to_string(), &[1, 2]), BAD);
@@ -115,7 +115,8 @@ fn an_item_that_nobody_else_is_asked_beside_quarantines_nothing() {
     let runs = world.runs;
     assert!(runs > QUARANTINE_ITEMS as u64, "{runs} are too few to show it");
     assert!(runs < 24, "{runs} runs of ever new siblings in five minutes");
-    // The item has fewer siblings than ever failed: a client may have repaired it.
+    // A request with fewer siblings than any failed one is admitted, because a client may have
+    // repaired the item.
     let mended = world.ask(&request("m", "poison", &[5_000]), Fared::Well);
     assert_eq!(mended, Admission::Run { probe: false });
     let after = world.ask(&request("m", "poison", &[5_000, 5_001]), Fared::Well);
@@ -147,14 +148,14 @@ fn a_module_that_fails_widely_is_quarantined_and_probed() {
     }
     assert_eq!(world.runs, before);
     assert!(world.ward.troubles()[&Digest::of(b"m")].spared >= 1_000);
-    // With failing probes, an hour costs about one run a minute.
+    // While probes keep failing, the backoff settles at about one probe per minute.
     for tenth in 0..36_000u32 {
         world.ask(&request("m", &format!("y{tenth}"), &[1, 2]), BAD);
         world.wait(100);
     }
     let probes = world.runs - before;
     assert!((50..80).contains(&probes), "{probes} probes in an hour");
-    // The module is mended: after one probe and two that follow at once the quarantine is over.
+    // Once the module works again, three back-to-back probes lift the quarantine.
     world.wait(MAX_PROBE_WAIT_MS);
     for key in 0..PROBES {
         assert!(world.is_quarantined("m"));
@@ -178,7 +179,7 @@ fn one_probe_at_a_time_and_a_lost_one_is_replaced() {
     let run = Admission::Run { probe: true };
     assert_eq!(world.ward.admit(&case("a"), world.now), run);
     assert!(is_spared(&world.ward.admit(&case("b"), world.now)));
-    // The probe met a full queue, so the next request may be one.
+    // The probe did not run because the queue was full, so the next request becomes the probe.
     world.ward.report(&case("a"), true, Fared::Not, world.now);
     assert_eq!(world.ward.admit(&case("b"), world.now), run);
     assert!(is_spared(&world.ward.admit(&case("c"), world.now)));
@@ -247,7 +248,7 @@ fn refused_values_cost_their_own_items_and_never_the_module() {
     let healthy = request("m", "healthy", &[1, 2]);
     let run = Admission::Run { probe: false };
     assert_eq!(world.ask(&healthy, Fared::Well), run);
-    // A module that is in quarantine for other reasons gets out of it by answering.
+    // A rejection counts as a successful probe, so it can lift a quarantine.
     world.break_module("other");
     for probe in 0..PROBES {
         world.wait(MAX_PROBE_WAIT_MS);
@@ -266,7 +267,7 @@ fn every_value_is_checked_however_many_were_refused() {
         let check = GuestRequest { check: true, ..request("m", "k", &[dot]) };
         assert_eq!(world.ask(&check, refused), run);
     }
-    // The stored siblings of the item are folded as if no check had failed.
+    // Rejected writes do not affect merges of the item's stored siblings.
     assert_eq!(world.ask(&request("m", "k", &[1, 2]), Fared::Well), run);
     assert!(world.ward.troubles().is_empty());
 }

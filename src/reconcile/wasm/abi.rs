@@ -1,34 +1,34 @@
-//! `wit/reconciler.wit` in Rust: the records that a guest takes and returns, and the functions that
-//! take them.
+//! Rust types for the records and function signatures of the reconciler WIT interface.
 //!
-//! Promises: this file only has types. Records for a guest borrow the host's bytes, so that a value
-//! is copied once, into the guest's memory.
+//! Argument records borrow the host's bytes, so each value is copied only once, into the module's
+//! memory.
 
 use wasmtime::component::{ComponentType, Lift, Lower};
 
 use crate::protocol::editing::Basis;
 use crate::protocol::effect::GuestSibling;
 
-/// The interface that every module exports.
+/// The WIT interface that every module must export.
 pub const RECONCILE: &str = "kinfold:reconciler/reconcile@1.0.0";
-/// The optional interface with sample values.
+/// The optional WIT interface that generates sample values for the law check.
 pub const SAMPLES: &str = "kinfold:reconciler/samples@1.0.0";
-/// The optional interface that makes a module a data type.
+/// The optional WIT interface of data types, which apply operations and render their state.
 pub const DATA_TYPE: &str = "kinfold:reconciler/data-type@1.0.0";
 
-/// The optional interface by which a data type counts a repeated operation once.
+/// The optional WIT interface with which a data type deduplicates retried operations.
 pub const ONCE: &str = "kinfold:reconciler/once@1.0.0";
 
-/// The optional interface for strict tables.
+/// The optional WIT interface for data types in strict tables.
 pub const STRICT: &str = "kinfold:reconciler/strict@1.0.0";
 
-/// The optional interface of a data type that is edited.
+/// The optional WIT interface for data types that apply edits relative to a version that the client
+/// has read.
 pub const EDITING: &str = "kinfold:reconciler/editing@1.0.0";
 
-/// The optional interface that says which values are equal in meaning.
+/// The optional WIT interface that tests two values for semantic equality.
 pub const MEANING: &str = "kinfold:reconciler/meaning@1.0.0";
 
-/// The name of one write.
+/// The unique id of a write: an actor and its sequence number.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct Dot<'a> {
@@ -36,7 +36,7 @@ pub struct Dot<'a> {
     pub counter: u64,
 }
 
-/// The item whose siblings are folded.
+/// The table and key of the item that a module call operates on.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct Item<'a> {
@@ -60,7 +60,7 @@ pub struct Sibling<'a> {
 }
 
 impl<'a> Sibling<'a> {
-    /// The sibling as a guest sees it; `actor` has the bytes of its dot's actor.
+    /// Converts a sibling to its WIT form. `actor` is the serialized actor of its dot.
     pub fn of(sibling: &'a GuestSibling, actor: &'a [u8]) -> Self {
         Sibling {
             value: sibling.version.value.as_deref(),
@@ -71,7 +71,7 @@ impl<'a> Sibling<'a> {
     }
 }
 
-/// The dot and the time of an operation.
+/// The dot and timestamp of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct Event<'a> {
@@ -80,7 +80,7 @@ pub struct Event<'a> {
     pub written_at: u64,
 }
 
-/// The dot and the time of an operation, and the name by which a repeated one is recognized.
+/// The dot, timestamp and idempotency key (`name`) of an operation.
 #[derive(ComponentType, Lower, Clone, Copy)]
 #[component(record)]
 pub struct Attempt<'a> {
@@ -90,7 +90,7 @@ pub struct Attempt<'a> {
     pub name: u64,
 }
 
-/// Writes of one actor.
+/// An inclusive range of one actor's dot counters.
 #[derive(ComponentType, Lower, Clone)]
 #[component(record)]
 pub struct Span {
@@ -99,7 +99,7 @@ pub struct Span {
     pub last: u64,
 }
 
-/// What a client did to a version that it had read.
+/// A client's edit, with the ranges of writes that the client had not seen when making it.
 #[derive(ComponentType, Lower, Clone)]
 #[component(record)]
 pub struct Change<'a> {
@@ -120,7 +120,7 @@ impl<'a> Change<'a> {
     }
 }
 
-/// The result of a fold.
+/// The result of merging siblings.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(variant)]
 pub enum Outcome {
@@ -132,19 +132,19 @@ pub enum Outcome {
     Unresolved,
 }
 
-/// A module's own description.
+/// The metadata returned by a module's `describe` export.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(record)]
 pub struct Description {
-    /// One line of text for people.
+    /// A one-line, human-readable summary.
     pub summary: String,
-    /// The module's own version.
+    /// The version string declared by the module.
     pub version: String,
-    /// Whether siblings may be folded as soon as they meet.
+    /// Whether siblings may be merged as soon as they arise, instead of only on reads.
     pub eager: bool,
 }
 
-/// What a client sees of a state.
+/// The client-facing representation of a data type's state.
 #[derive(ComponentType, Lift, Clone, PartialEq, Eq, Debug)]
 #[component(record)]
 pub struct View {

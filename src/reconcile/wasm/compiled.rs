@@ -1,7 +1,7 @@
-//! Keeps compiled code on the disk, so that a restart need not compile again.
+//! An on-disk cache of compiled modules, which avoids recompilation after a restart.
 //!
-//! A file is named by the module's digest and by what the engine's compiled code depends on (its
-//! version, settings and processor):
+//! Each file is named after the module's digest and a fingerprint of the engine (version, settings
+//! and CPU features):
 //!
 //! ```text
 //! ┌──────────┬─────────────────────────────┬─────────────────────────────────┐
@@ -10,17 +10,15 @@
 //! └──────────┴─────────────────────────────┴─────────────────────────────────┘
 //! ```
 //!
-//! Promises: the returned code is, bit for bit, what this node's compiler made of that module. Any
-//! other file (cut short, with flipped bits, of another module or an old engine, or one that other
-//! users may write) counts as absent, and the module is compiled again. Losing the folder costs
-//! only time.
+//! Guarantees: a cache hit is exactly what this node's compiler produced for the module. A file
+//! that is truncated, corrupt, for another module or engine, or writable by other users is a cache
+//! miss. Losing the directory only costs compilation time.
 //!
-//! **Why it may be trusted.** Running deserialised code is running code: wasmtime does not verify
-//! it. So only [`CodeCache::put`] makes these files, and only from code that this process has just
-//! compiled; no byte of them comes from a peer, a client or a backup. Folder and files are the
-//! server's own (0700, 0600), and a file that another user may write is not read. An attacker who
-//! can write there all the same can write the server's database and binary, and needs no cache. The
-//! checksum protects against bad disks, not against people.
+//! **Security.** Wasmtime does not verify deserialised code. Therefore only [`CodeCache::put`]
+//! creates these files, and only from code that this process has just compiled; they never come
+//! from a peer, client or backup. The directory and files are private to the server's user (0700,
+//! 0600). An attacker who can write them can also write the server's database and binary. The
+//! checksum protects against disk corruption, not tampering.
 
 use std::fs;
 use std::io::{self, Write};
@@ -35,15 +33,15 @@ use crate::protocol::catalog::Digest;
 const MAGIC: &[u8; 8] = b"kfcode\0\x01";
 const HEADER_BYTES: usize = 8 + 32;
 
-/// A folder of compiled code.
+/// A directory of cached native code for modules.
 pub(super) struct CodeCache {
     folder: PathBuf,
-    /// What the code depends on besides the module, as sixteen hex digits.
+    /// Hash of the engine's version, settings and CPU features, as 16 hex digits.
     engine: String,
 }
 
 impl CodeCache {
-    /// Uses the folder, making it if need be.
+    /// Opens the cache in `dir`, creating the directory if needed.
     pub fn open(folder: PathBuf, engine: &Engine) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         #[cfg(unix)]
@@ -70,7 +68,7 @@ impl CodeCache {
         hash.finalize().into()
     }
 
-    /// The compiled form of a module, if its file is here and whole.
+    /// Loads a module's compiled code. Returns `None` if the file is missing, corrupt or untrusted.
     pub fn get(&self, engine: &Engine, digest: Digest) -> Option<Component> {
         let path = self.path(digest);
         let bytes = match read_own(&path) {
@@ -88,9 +86,9 @@ impl CodeCache {
             tracing::warn!(path = %path.display(), "compiled code is damaged; compiling again");
             return None;
         };
-        // SAFETY: by the checksum these are the bytes that `put` wrote into a file that no other
-        // user may write; and `put` writes only the result of `Component::serialize`. See the head
-        // of this file.
+        // SAFETY: the checksum shows that `put` wrote these bytes, no other user can write the
+        // file, and `put` writes only the output of `Component::serialize`. See the module
+        // documentation.
         #[allow(unsafe_code)]
         let loaded = unsafe { Component::deserialize(engine, code) };
         match loaded {
@@ -102,7 +100,7 @@ impl CodeCache {
         }
     }
 
-    /// Stores the code of a module that was just compiled. It does no harm if that fails.
+    /// Caches a freshly compiled module. A failure is only logged.
     pub fn put(&self, digest: Digest, component: &Component) {
         if let Err(error) = self.try_put(digest, component) {
             tracing::warn!(folder = %self.folder.display(), %error, "compiled code is not kept");
@@ -111,8 +109,8 @@ impl CodeCache {
 
     fn try_put(&self, digest: Digest, component: &Component) -> io::Result<()> {
         let code = component.serialize().map_err(io::Error::other)?;
-        // tempfile makes the file with mode 0600, and it is then renamed, so that a reader sees all
-        // of it or none. It is not synced: after a crash the checksum decides.
+        // The temporary file has mode 0600 and is renamed atomically. No fsync is needed, because
+        // the checksum detects a torn write after a crash.
         let mut file = tempfile::NamedTempFile::new_in(&self.folder)?;
         file.write_all(MAGIC)?;
         file.write_all(&self.checksum(digest, &code))?;
@@ -122,7 +120,7 @@ impl CodeCache {
     }
 }
 
-/// Reads a file that only its owner may write.
+/// Reads a file. Fails if it is group- or world-writable.
 fn read_own(path: &Path) -> io::Result<Vec<u8>> {
     let bytes = fs::read(path)?;
     #[cfg(unix)]
@@ -135,8 +133,7 @@ fn read_own(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// What compiled code depends on besides the module: wasmtime's own hash of version, settings and
-/// processor features.
+/// Returns wasmtime's compatibility hash, which covers its version, settings and CPU features.
 fn engine_fingerprint(engine: &Engine) -> String {
     use std::hash::{DefaultHasher, Hash, Hasher};
     let mut hasher = DefaultHasher::new();

@@ -1,14 +1,13 @@
-//! Adds the contract's types to core modules that use its names without its types.
+//! Adds WIT type metadata to core WebAssembly modules that lack it.
 //!
-//! Rust's `wit-bindgen` stores the types of a guest in a custom section of the core module. A
-//! compiler that knows nothing of components does not make this section, but the exports can still
-//! have the right names: a C file can give them (`kinfold:reconciler/reconcile@1.0.0#fold`). The
-//! contract is kinfold's own and these names belong to one version of it, so kinfold adds the
-//! section.
+//! Rust's `wit-bindgen` embeds a module's types in a custom section. Toolchains without component
+//! support do not, but can still export the right names: a C file can export
+//! `kinfold:reconciler/reconcile@1.0.0#fold`. Those names identify one version of kinfold's
+//! interface, so kinfold adds the section itself.
 //!
-//! Promises: [`with_types`] changes no module that has such a section, and none that exports
-//! nothing of the contract. Not promised: that the functions have the contract's types; encoding
-//! the module finds that out.
+//! Guarantees: [`embed_wit_types`] does not change a module that already has the section or exports
+//! no kinfold interface. Function signatures are checked later, when the module is encoded as a
+//! component.
 
 use std::borrow::Cow;
 
@@ -18,11 +17,10 @@ use wit_parser::Resolve;
 
 use super::abi;
 
-/// The contract as `wit/reconciler.wit` has it.
+/// The WIT source of the reconciler interfaces.
 const WIT: &str = include_str!("../wit/reconciler.wit");
 
-/// The interfaces of the contract: how the names of their exports begin, and their names within the
-/// WIT.
+/// Each interface's export name prefix and its name in the WIT source.
 const INTERFACES: [(&str, &str); 7] = [
     (abi::RECONCILE, "reconcile"),
     (abi::SAMPLES, "samples"),
@@ -33,10 +31,10 @@ const INTERFACES: [(&str, &str); 7] = [
     (abi::MEANING, "meaning"),
 ];
 
-/// How the names of sections with types begin.
+/// The name prefix of custom sections that hold component type metadata.
 const TYPES_SECTION: &str = "component-type";
 
-/// A valid core module with the types of the contract's interfaces that it exports.
+/// Adds type metadata for the kinfold interfaces that a valid core module exports.
 pub(super) fn with_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
     let exported = exported(module)?;
     if exported.is_empty() {
@@ -53,7 +51,8 @@ pub(super) fn with_types(module: &[u8]) -> anyhow::Result<Cow<'_, [u8]>> {
     Ok(Cow::Owned(typed))
 }
 
-/// The contract's interfaces from which a module without types exports functions.
+/// Returns the kinfold interfaces from which `module` exports functions, or an empty list if it
+/// already has type metadata.
 fn exported(module: &[u8]) -> anyhow::Result<Vec<&'static str>> {
     let mut names: Vec<&str> = Vec::new();
     for payload in Parser::new(0).parse_all(module) {
@@ -89,7 +88,8 @@ mod tests {
     const MISBEHAVE_CORE: &[u8] =
         include_bytes!("../../../reconcilers/prebuilt/test/misbehave.core.wasm");
 
-    /// The guest in C, in which one text is replaced by another of the same length.
+    /// Returns the C test module with every occurrence of `from` replaced by `to`, which must have
+    /// the same length.
     fn with(this: &str, other: &str) -> Vec<u8> {
         assert_eq!(this.len(), other.len());
         let mut bytes = C_BITMAP.to_vec();

@@ -1,46 +1,44 @@
-//! Makes the engine: how guests are compiled, and where their memories lie.
+//! Configures the wasmtime engine: compiler settings and memory allocation.
 //!
-//! Promises: a module that runs with one [`Room`] runs with the other, and gives the same bytes.
+//! Guarantees: a module behaves identically under either [`MemoryStrategy`].
 
 use wasmtime::{Config, Engine, InstanceAllocationStrategy, OptLevel, PoolingAllocationConfig};
 
 use super::lanes::MAX_SLOW_CALLS;
 use super::limits::{MAX_WORKERS, SandboxLimits};
 
-/// How many calls may run at once besides those of the workers: law checks and dry runs. A further
-/// one gets [`Failure::Busy`](super::Failure::Busy).
+/// Maximum number of concurrent calls outside the worker pool, for law checks and dry runs. Further
+/// calls fail with [`CallError::Busy`](super::CallError::Busy).
 const MAX_OTHER_CALLS: usize = 16;
-/// A component that wit-component makes of one core module has one instance of it and at most two
-/// further ones. A component that contains its own engine, with stubs for the engine's imports, has
-/// an instance for each stubbed interface: 13 with QuickJS.
+/// Maximum core instances per component. Wrapping one core module needs up to three. A component
+/// that embeds an interpreter needs one per stubbed import interface: 13 for QuickJS.
 pub(super) const MAX_CORE_INSTANCES: u32 = 16;
-/// Such a component has a memory for its engine, and empty ones for the adapters of the stubs: 3
-/// with QuickJS. All of a component's memories count against one limit, so a guest gains nothing by
-/// having more.
+/// Maximum memories per component. An embedded interpreter has one, plus empty ones for its stub
+/// adapters: 3 for QuickJS. All memories share one size limit, so having more gains nothing.
 pub(super) const MAX_MEMORIES: u32 = 4;
-/// Tables hold the functions that a guest calls by pointer.
+/// Maximum WebAssembly tables per component. Tables hold the targets of indirect calls.
 pub(super) const MAX_TABLES: u32 = 8;
 pub(super) const MAX_TABLE_ELEMENTS: usize = 20_000;
 
 /// The size of a WebAssembly page.
 pub(super) const WASM_PAGE_BYTES: usize = 64 << 10;
 
-/// How much address space memories get.
+/// How virtual address space is reserved for module memories.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Room {
-    /// All addresses that a guest could use, so that the processor itself detects an access beyond
-    /// the memory: some 600 GB of address space for all memories, which take no real memory.
+    /// Reserves each memory's full address range up front, so that guard pages replace bounds
+    /// checks. Needs about 600 GB of virtual address space, but no physical memory.
     Usual,
-    /// What one call may have, while it runs, and nothing before. Each access is checked, which
-    /// costs a guest some of its speed.
+    /// Reserves only the memory limit, and only during a call. Needs explicit bounds checks, which
+    /// slow modules down.
     Little,
 }
 
-/// How many calls may run at once.
+/// Maximum number of concurrent module calls in one sandbox.
 pub(super) const MAX_CALLS: usize = MAX_WORKERS + MAX_SLOW_CALLS + MAX_OTHER_CALLS;
 
-/// Makes an engine for these limits. If the process may not have so much address space (because of
-/// `ulimit -v`, or a processor with 39-bit addresses), the memories get less room.
+/// Creates an engine for `limits`. Falls back to on-demand allocation if address space is limited,
+/// by `ulimit -v` or a CPU with 39-bit addresses.
 pub(super) fn engine(limits: &SandboxLimits) -> wasmtime::Result<Engine> {
     engine_with(limits, Room::Usual).or_else(|error| {
         let engine = engine_with(limits, Room::Little)?;
@@ -72,13 +70,14 @@ pub(super) fn engine_with(limits: &SandboxLimits, room: Room) -> wasmtime::Resul
         .wasm_memory64(false)
         .consume_fuel(true)
         .epoch_interruption(true)
-        // Backtraces are not read, and unwinding for them would cost more than most folds.
+        // Backtraces are unused, and capturing one would cost more than most merges.
         .wasm_backtrace_max_frames(None);
-    // Threads and shared memories are not compiled in: the crate's feature `threads` is off.
+    // WebAssembly threads and shared memories are unavailable, because wasmtime's `threads` feature
+    // is disabled.
     Engine::new(&config)
 }
 
-/// Room for all calls, made once.
+/// Configures an instance pool sized for the maximum number of concurrent calls.
 fn pool(limits: &SandboxLimits) -> PoolingAllocationConfig {
     let calls = MAX_CALLS as u32;
     let mut pool = PoolingAllocationConfig::new();

@@ -1,9 +1,9 @@
-//! Counts the epochs by which calls are interrupted.
+//! Drives wasmtime's epoch-based interruption of module calls.
 //!
-//! Promises: while a call runs, the engine's epoch advances every [`EPOCH_MS`]. After
-//! [`REST_AFTER_EPOCHS`] without a call the thread stops counting, so that a node that folds
-//! nothing does not wake its machine a hundred times a second. Frequent calls do not wake the
-//! thread: they only change two counters.
+//! Guarantees: while a call is running, the engine's epoch advances every [`EPOCH_MS`]. After
+//! [`PARK_AFTER_IDLE_EPOCHS`] without a call, the ticker thread parks, so an idle node does not
+//! wake a hundred times a second. Under load, a call only updates two atomic counters and does not
+//! wake the thread.
 
 use std::io;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use std::time::Duration;
 
 use wasmtime::{Engine, EngineWeak};
 
-/// How often the engine counts an epoch, in milliseconds.
+/// The interval between wasmtime epoch ticks.
 pub const EPOCH_MS: u64 = 10;
-/// After how many epochs without a call the counting stops: waking the thread costs as much as a
-/// fold, so this happens once a second at most.
+/// The number of idle epochs after which the ticker parks. Waking it costs as much as a merge, so
+/// that happens at most once a second.
 const REST_AFTER_EPOCHS: u32 = 100;
 
-/// Counts epochs, on a thread that ends when this is dropped.
+/// Advances the engine's epoch on a background thread, which exits when this value is dropped.
 pub struct Epochs {
     calls: Arc<Calls>,
     thread: Thread,
@@ -33,10 +33,10 @@ struct Calls {
     has_ended: AtomicBool,
 }
 
-/// A call that runs, until this is dropped.
+/// Marks a module call as running until dropped.
 pub struct InHand<'e> {
     calls: &'e Calls,
-    /// How many run, with this one.
+    /// The number of running calls when this one started, including itself.
     pub running: u64,
 }
 
@@ -47,7 +47,7 @@ impl Drop for InHand<'_> {
 }
 
 impl Epochs {
-    /// Starts the thread.
+    /// Starts the ticker thread for `engine`.
     pub fn of(engine: &Engine) -> io::Result<Self> {
         let calls = Arc::new(Calls::default());
         let engine = engine.weak();
@@ -59,11 +59,11 @@ impl Epochs {
         Ok(Epochs { calls, thread })
     }
 
-    /// Has epochs counted until the returned value is dropped.
+    /// Registers a call. The ticker keeps running until the returned guard is dropped.
     pub fn begin(&self) -> InHand<'_> {
         self.calls.begun.fetch_add(1, Ordering::Relaxed);
-        // Either this sees that the thread is about to rest, or the thread sees the call: each
-        // writes its own variable before it reads the other's, in one order for all.
+        // No wakeup is lost: each side writes its own variable before reading the other's, with
+        // `SeqCst`. Either this call sees `is_parked`, or the ticker sees the call.
         let running = self.calls.in_hand.fetch_add(1, Ordering::SeqCst) + 1;
         if self.calls.is_resting.load(Ordering::SeqCst) {
             self.thread.unpark();
@@ -71,7 +71,7 @@ impl Epochs {
         InHand { calls: &self.calls, running }
     }
 
-    /// Whether the counting has stopped, since there was no call for a while.
+    /// Returns true if the ticker thread has parked because it was idle.
     #[cfg(test)]
     pub fn are_resting(&self) -> bool {
         self.calls.is_resting.load(Ordering::SeqCst)
@@ -95,7 +95,8 @@ impl Calls {
                 None => return,
             }
             let begun = self.begun.load(Ordering::Relaxed);
-            // A long call keeps the thread from resting, but not from trying to.
+            // A single long call also counts as idle here, but `park_while_idle` then returns
+            // immediately.
             idle_epochs = if begun == begun_before { idle_epochs + 1 } else { 0 };
             begun_before = begun;
             if idle_epochs >= REST_AFTER_EPOCHS {

@@ -1,14 +1,14 @@
-//! Why a module is refused, and why a call failed.
+//! Errors for invalid modules and failed module calls.
 //!
-//! Promises: texts are one line, short, meant for an operator, with no backtrace and no control
-//! characters; a guest's own words are cut to [`MAX_REASON_CHARS`].
+//! Guarantees: messages are short single lines for operators, without backtraces or control
+//! characters. Text supplied by a module is truncated to [`MAX_REASON_CHARS`].
 
 use wasmtime::{PoolConcurrencyLimitError, Trap};
 
-/// The longest text of a guest. It goes into a header and into logs, where more would be noise.
+/// Maximum length of an error message from a module, which ends up in an HTTP header and in logs.
 pub const MAX_REASON_CHARS: usize = 300;
 
-/// Why bytes are not a reconciler's module. The text names the fault.
+/// The reason that a binary cannot be loaded as a reconciler module.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum InvalidModule {
     #[error("the module has {size} bytes, more than the {limit} that are taken")]
@@ -31,7 +31,7 @@ pub enum InvalidModule {
     TooMany { limit: usize },
 }
 
-/// Why a call gave no result.
+/// The reason that a module call failed.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum Failure {
     #[error("ran out of fuel (limit {limit})")]
@@ -46,22 +46,22 @@ pub enum Failure {
     OutputTooLarge { limit_bytes: u64 },
     #[error("trapped: {0}")]
     Trapped(String),
-    /// The result is not what the contract asks for.
+    /// The module's result does not conform to the WIT interface.
     #[error("broke the contract: {0}")]
     Malformed(String),
-    /// The module's own error, in its own words.
+    /// The module returned an error with this message.
     #[error("refused: {0}")]
     Refused(String),
-    /// There is no room for one more instance at the moment.
+    /// The sandbox currently has no capacity for another instance.
     #[error("too many instances run at once")]
     Busy,
 }
 
-/// How Rust's message about a panic begins.
+/// The start of a Rust panic message.
 const PANIC: &str = "panicked at";
 
 impl Failure {
-    /// Adds the reason that the module gave before it trapped, if it gave one.
+    /// Replaces a trap's description with the module's panic message, if `output` contains one.
     pub(super) fn in_its_words(self, words: &[u8]) -> Self {
         let words = String::from_utf8_lossy(words);
         match (&self, words.rfind(PANIC)) {
@@ -71,7 +71,7 @@ impl Failure {
     }
 }
 
-/// The limits of a call, for the text of a failure that met one.
+/// The resource limits of a call, for use in error messages.
 pub(super) struct Bounds {
     pub fuel: u64,
     pub deadline_ms: u64,
@@ -79,10 +79,11 @@ pub(super) struct Bounds {
     pub output_bytes: u64,
 }
 
-/// Finds out why a call failed. `memory_denied` says whether the guest was refused memory: guests
-/// then end by `unreachable`, which alone would tell an operator nothing.
+/// Converts a wasmtime error to a [`CallError`]. `memory_denied` is true if an allocation was
+/// denied; modules then trap with `unreachable`, which would hide the real cause.
 pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bounds) -> Failure {
-    // The system has no memory or no addresses for one more, which is not the guest's doing.
+    // An OS error means that the host is out of memory or address space, which is not the module's
+    // fault.
     let has_no_room = error.is::<rustix::io::Errno>();
     if has_no_room || error.is::<PoolConcurrencyLimitError>() {
         return Failure::Busy;
@@ -97,8 +98,7 @@ pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bo
         Some(trap) => Failure::Trapped(trap.to_string()),
         None => {
             let text = format!("{error:#}");
-            // This text is the only way in which wasmtime 48 reports this case; the suite has a
-            // guest that meets it.
+            // Wasmtime 48 reports oversized output only through this message. A test covers it.
             if text.contains("fuel allocated for hostcalls") {
                 Failure::OutputTooLarge { limit_bytes: bounds.output_bytes }
             } else if memory_denied {
@@ -110,7 +110,8 @@ pub(super) fn classify(error: &wasmtime::Error, memory_denied: bool, bounds: &Bo
     }
 }
 
-/// Makes a text of a guest or a library fit for a header and a log line.
+/// Collapses whitespace, removes control characters and truncates `text`, for use in an HTTP header
+/// or log line.
 pub fn one_line(text: &str) -> String {
     let mut line = String::new();
     for (count, word) in text.split_whitespace().enumerate() {
@@ -129,8 +130,8 @@ pub fn one_line(text: &str) -> String {
     }
 }
 
-/// Which limit a failure's text names, if one cut the call short: `fuel`, `time`, `memory` or
-/// `output`. This is for callers that have only the text, since nothing else travels between nodes.
+/// Returns the limit that an error message reports as exceeded (`fuel`, `time`, `memory` or
+/// `output`), or `None`. Needed because errors are sent between nodes as text.
 pub fn limit_named(reason: &str) -> Option<&'static str> {
     [
         ("ran out of fuel", "fuel"),

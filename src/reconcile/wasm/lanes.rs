@@ -1,57 +1,58 @@
-//! Decides which request runs next, so that heavy folds and modules with endless loops do not hold
-//! up the others.
+//! Schedules module requests so that expensive merges and infinite loops do not block other
+//! requests.
 //!
-//! A fold takes microseconds, a fold of large values perhaps a second, and a module in an endless
-//! loop some seconds. With a few threads and one queue, a few such calls would make every table
-//! wait. So there are two lanes. Every call begins in the **quick lane**. A call that outlasts its
-//! quantum is moved to the **slow lane** together with its thread. There the system gives it the
-//! processor time that is left over, and a new thread takes its place. While an item has a call in
-//! the slow lane, other requests about it wait there, too, behind that call; requests about other
-//! items go on. A module that is slow for [`MAX_SLOW_ITEMS`] at once is itself slow, and all of its
-//! requests wait there. When one of them ends within its quantum, the module returns to the quick
-//! lane. (Multilevel feedback, as schedulers have done it since Corbató's CTSS, 1962.)
+//! A typical merge takes microseconds, a large one about a second, and an infinite loop several
+//! seconds. With a single queue, a few such calls would stall every table. The scheduler is
+//! therefore a two-level feedback queue (as in Corbató's CTSS, 1962).
 //!
-//! Promises: a module occupies the quick lane for one quantum for each of a few items, and never
-//! queues in it while it is slow; at most [`MAX_SLOW_CALLS`] calls are in the slow lane, and
-//! [`MAX_SLOW_CALLS_OF_ONE`] of one module; the number of waiting requests is bounded in all and
-//! for each module; no request is lost, since those that do not fit are handed back. This module
-//! only decides: it has no thread, no clock and no lock.
+//! Every call starts in the **fast lane**. A call that exceeds its time slice is demoted, with its
+//! thread, to the **slow lane**, where it runs at low priority; a new thread replaces it. Later
+//! requests for the same item queue behind the slow call, and other items are unaffected. Once a
+//! module is slow for [`MAX_SLOW_ITEMS`] items, all its requests queue in the slow lane. The module
+//! returns to the fast lane when one of them finishes within its time slice.
+//!
+//! Guarantees: a slow module occupies the fast lane for only one time slice for each of a few
+//! items. The slow lane runs at most [`MAX_SLOW_CALLS`] calls, and [`MAX_SLOW_CALLS_PER_MODULE`]
+//! per module. Queues are bounded in total and per module, and requests that do not fit are
+//! returned to the caller. The scheduler is a plain data structure without threads, clocks or
+//! locks.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use crate::protocol::catalog::Digest;
 
-/// How many calls may be in the slow lane at once; a further one is cut short. They share the
-/// processor time that is left over, so with more of them all would only end later.
+/// Maximum number of concurrent calls in the slow lane; further slow calls are aborted. They share
+/// the spare CPU time, so allowing more would only delay all of them.
 pub(super) const MAX_SLOW_CALLS: usize = 4;
-/// How many of them may be of one module, so that other modules have room there, too.
+/// Maximum number of slow-lane calls per module, so that one module cannot fill the lane.
 const MAX_SLOW_CALLS_OF_ONE: usize = 2;
-/// For how many items a module may be slow at once before all its items wait: a table may have a
-/// heavy item or two, while an endless loop affects every item.
+/// The number of slow items at which all of a module's requests move to the slow lane. A table may
+/// have one or two expensive items, whereas an infinite loop affects all of them.
 const MAX_SLOW_ITEMS: usize = 4;
-/// How many requests of one module may wait behind its slow call. At some seconds a call even these
-/// are answered long after their clients have gone.
+/// Maximum number of requests queued behind one module's slow calls. At several seconds per call,
+/// even this many outlast their clients' timeouts.
 pub(super) const MAX_HELD_PER_MODULE: usize = 64;
 
-/// What a request is about: a module, and the hash of an item.
+/// The module digest and item hash of a request.
 pub(super) type About = (Digest, u64);
 
-/// The requests that wait for a thread, by lane.
+/// Queues module requests in a fast lane and a slow lane until a worker thread is free.
 pub(super) struct Lanes<T> {
     quick: VecDeque<(About, T)>,
     /// The modules that have calls in the slow lane.
     slow: BTreeMap<Digest, Slow<T>>,
-    /// How many requests wait, in all.
+    /// The total number of queued requests in both lanes.
     waiting: usize,
-    /// How many requests may wait.
+    /// The maximum number of queued requests.
     limit: usize,
     slow_calls: usize,
 }
 
 struct Slow<T> {
-    /// How many calls the module has in the slow lane.
+    /// The number of this module's calls running in the slow lane.
     calls: usize,
-    /// The items whose calls have outlasted their quantum, since the first one did.
+    /// Hashes of the items whose calls have exceeded the time slice since the module entered the
+    /// slow lane.
     items: BTreeSet<u64>,
     held: VecDeque<(u64, T)>,
 }
@@ -61,39 +62,40 @@ impl<T> Slow<T> {
         Slow { calls: 0, items: BTreeSet::new(), held: VecDeque::new() }
     }
 
-    /// Whether requests about this item wait behind the slow calls.
+    /// Returns true if requests for `item` must queue behind the module's slow calls.
     fn holds(&self, item: u64) -> bool {
         self.items.len() >= MAX_SLOW_ITEMS || self.items.contains(&item)
     }
 }
 
-/// The decision about a call that has outlasted its quantum.
+/// The scheduler's decision for a call that has exceeded its time slice.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Overrun<T> {
-    /// The call goes on in the slow lane. It has no room for these waiting requests.
+    /// Continue the call in the slow lane. Contains the queued requests that no longer fit and must
+    /// be rejected.
     GoesOn(Vec<T>),
-    /// The call ends: there are as many slow calls as allowed.
+    /// Abort the call, because the slow lane is full.
     Ends,
 }
 
 impl<T> Lanes<T> {
-    /// Lanes in which at most `limit` requests wait.
+    /// Creates a scheduler that queues at most `capacity` requests.
     pub fn new(limit: usize) -> Self {
         Lanes { quick: VecDeque::new(), slow: BTreeMap::new(), waiting: 0, limit, slow_calls: 0 }
     }
 
-    /// How many requests wait.
+    /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn waiting(&self) -> usize {
         self.waiting
     }
 
-    /// How many calls are in the slow lane.
+    /// Returns the number of calls running in the slow lane.
     pub fn slow_calls(&self) -> usize {
         self.slow_calls
     }
 
-    /// Accepts a request, or hands it back when there is no room for it.
+    /// Enqueues a request. Returns it as the error if its queue is full.
     pub fn push(&mut self, about: About, job: T) -> Result<(), T> {
         if self.waiting >= self.limit {
             return Err(job);
@@ -112,8 +114,8 @@ impl<T> Lanes<T> {
         Ok(())
     }
 
-    /// Accepts a request whose call had to end to make room, if its module has a slow call behind
-    /// which it can wait.
+    /// Requeues an aborted request behind its module's slow calls. Returns it as the error if the
+    /// module has none or its queue is full.
     pub fn push_again(&mut self, (digest, item): About, job: T) -> Result<(), T> {
         match self.slow.get_mut(&digest) {
             Some(slow) if slow.held.len() < MAX_HELD_PER_MODULE => {
@@ -126,15 +128,15 @@ impl<T> Lanes<T> {
         }
     }
 
-    /// The next request for a thread of the quick lane.
+    /// Dequeues the next fast-lane request, or returns `None` if there is none.
     pub fn pop(&mut self) -> Option<(About, T)> {
         let next = self.quick.pop_front()?;
         self.waiting -= 1;
         Some(next)
     }
 
-    /// Decides about a call that has outlasted its quantum. If it goes on in the slow lane, other
-    /// requests about its item move there, too, or all requests of its module.
+    /// Demotes or aborts a call that has exceeded its time slice. Demotion also moves queued
+    /// requests for the same item, or for the entire module, to the slow lane.
     pub fn overran(&mut self, (digest, item): About) -> Overrun<T> {
         let slow = self.slow.get(&digest);
         let of_one = slow.map_or(0, |slow| slow.calls);
@@ -159,8 +161,8 @@ impl<T> Lanes<T> {
         Overrun::GoesOn(excess)
     }
 
-    /// Called when a thread of the slow lane has ended a call of this module; `within` says whether
-    /// it kept its quantum. Returns the thread's next request; none if the thread is to end.
+    /// Records that a slow-lane call has finished. Returns the thread's next request, or `None` if
+    /// the thread should exit.
     pub fn next_slow(&mut self, digest: Digest, within: bool) -> Option<(About, T)> {
         let slow = self
             .slow
@@ -178,7 +180,7 @@ impl<T> Lanes<T> {
         if slow.calls == 0
             && let Some(slow) = self.slow.remove(&digest)
         {
-            // These go to the front, since they have waited longest.
+            // Deferred requests have waited longest, so they go to the front of the fast lane.
             for (item, job) in slow.held.into_iter().rev() {
                 self.quick.push_front(((digest, item), job));
             }
@@ -206,7 +208,7 @@ mod tests {
         Digest::of(name.as_bytes())
     }
 
-    /// The requests that are handed back when a call goes on.
+    /// Asserts that an overrunning call is demoted, and returns the requests that were evicted.
     #[track_caller]
     fn goes_on(lanes: &mut Lanes<usize>, about: About) -> Vec<usize> {
         match lanes.overran(about) {
@@ -233,7 +235,7 @@ mod tests {
         assert_eq!((lanes.waiting(), lanes.slow_calls()), (2, 1));
         let next = lanes.next_slow(bad, false);
         assert_eq!(next, Some(((bad, 7), 1)), "one after the other");
-        // That call was quick, so the item returns to the quick lane.
+        // The last call finished within its time slice, so the item returns to the fast lane.
         assert_eq!(lanes.next_slow(bad, true), None);
         assert_eq!(lanes.slow_calls(), 0);
         assert_eq!(lanes.pop(), Some(((bad, 7), 2)));
@@ -247,7 +249,7 @@ mod tests {
         assert!(goes_on(&mut lanes, (bad, 0)).is_empty());
         assert!(goes_on(&mut lanes, (bad, 1)).is_empty());
         for item in 2..MAX_SLOW_ITEMS as u64 {
-            // There is no room for more calls of one module: this one waits behind the others.
+            // The per-module limit on slow calls is reached, so this call is aborted and requeued.
             assert_eq!(lanes.overran((bad, item)), Overrun::Ends);
             lanes.push_again((bad, item), item as usize).expect("it waits");
         }
@@ -275,7 +277,7 @@ mod tests {
         }
         assert_eq!(lanes.push((slow, 0), 7), Err(7));
 
-        // These requests waited in the quick lane when their item turned out to be slow.
+        // Demotion also enforces the per-module bound on requests already queued in the fast lane.
         let mut lanes = Lanes::new(MAX_HELD_PER_MODULE + 3);
         for job in 0..MAX_HELD_PER_MODULE + 3 {
             lanes.push((slow, 0), job).expect("room");

@@ -1,37 +1,34 @@
-//! The limits of a guest, as plain numbers.
+//! Resource limits for module calls.
 //!
-//! Promises: every limit has a default and a reason. Not promised: that the limits fit together;
-//! the config file's check does that.
+//! Every limit has a documented default. Consistency between the limits is checked by config
+//! validation, not here.
 
 use serde::{Deserialize, Serialize};
 
-/// The limits of one call, and of the threads that make calls.
+/// Resource limits for each module call and for the worker pool.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct SandboxLimits {
-    /// How much fuel one call may burn: about one unit for each instruction. This limit decides,
-    /// because it is the same on every machine. The built-in carts burn about 1,000 units a byte,
-    /// so two of 1 MB each take 2 billion: the default is twice that. It ends
-    /// an endless loop after some seconds, which is why folds have threads of their own.
+    /// Fuel limit per call, at about one unit per instruction. This is the primary limit, because
+    /// it is deterministic across hosts. The built-in carts use about 1,000 units per byte, so
+    /// merging two 1 MB carts takes 2 billion; the default is twice that. An infinite loop
+    /// therefore runs for several seconds, which is why merges have dedicated threads.
     pub fuel: u64,
-    /// The largest linear memory, in bytes. A fold holds its inputs and its
-    /// output: a few values of the largest usual size (1 MiB) and the parsed
-    /// form of each.
+    /// Maximum linear memory per call. It must hold a merge's inputs and output: several values of
+    /// up to 1 MiB, plus their parsed forms.
     pub memory_bytes: usize,
-    /// How long a call may take by the clock, in milliseconds. This is only a backstop for what
-    /// fuel does not count (a host that swaps, a slow copy), so it lies far beyond the time that
-    /// the fuel allows.
+    /// Wall-clock timeout per call. This is a backstop for delays that fuel does not measure, such
+    /// as swapping or slow memory copies, so it is far longer than the fuel lasts.
     pub deadline_ms: u64,
-    /// How many threads run guests; 0 is one for each core, at most
-    /// [`MAX_WORKERS`].
+    /// The number of worker threads, at most [`MAX_WORKERS`]. 0 means one per core.
     pub workers: usize,
-    /// How many requests may wait for a thread; a further one is answered `Overloaded`. At 20 µs a
-    /// fold the default is 20 ms of waiting; if every fold took all its fuel, it would be far
-    /// longer than every request's timeout.
+    /// Maximum number of queued requests; further requests get `Overloaded`. At 20 µs per merge,
+    /// the default is 20 ms of queueing. If every merge used all its fuel, the wait would far
+    /// exceed any request timeout.
     pub queue: usize,
 }
 
-/// More threads than this gain nothing: a fold takes microseconds.
+/// Maximum number of worker threads. More would not help, because a merge takes microseconds.
 pub const MAX_WORKERS: usize = 16;
 
 impl Default for SandboxLimits {
@@ -47,7 +44,7 @@ impl Default for SandboxLimits {
 }
 
 impl SandboxLimits {
-    /// How many threads run guests on this machine.
+    /// Returns the effective number of worker threads on this host.
     pub fn worker_count(&self) -> usize {
         let cores = || std::thread::available_parallelism().map_or(1, usize::from);
         match self.workers {

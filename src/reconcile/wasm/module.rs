@@ -1,8 +1,8 @@
-//! Turns uploaded bytes into a module that can run.
+//! Validates, compiles and links uploaded WebAssembly binaries.
 //!
-//! Promises: an accepted module exports `reconcile` as in `wit/reconciler.wit`, and each
-//! optional interface as there or not at all; it imports only names of types. A
-//! refusal names the import or export that is at fault.
+//! Guarantees: an accepted module exports the `reconcile` interface, exports each optional
+//! interface with the correct types or not at all, and imports only types. Errors name the
+//! offending import or export.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -20,15 +20,15 @@ use super::run::Guest;
 use crate::ModuleFigures;
 use crate::protocol::catalog::{Digest, ModuleKind};
 
-/// The largest module that is accepted, in bytes. The built-ins have some 100 kB; a module travels
-/// to every node and is held in memory meanwhile.
+/// Maximum module size. Each module is sent to every node and held in memory during the transfer.
+/// The built-ins are on the order of 100 kB.
 pub const MAX_MODULE_BYTES: u64 = 16 << 20;
 
-/// The preamble of a core module and of a component: magic, version, layer.
+/// The first bytes of a core module: magic number, version and layer.
 const CORE_PREAMBLE: &[u8; 8] = b"\0asm\x01\0\0\0";
 const COMPONENT_PREAMBLE: &[u8; 8] = b"\0asm\x0d\0\x01\0";
 
-/// A module that can be run.
+/// A compiled and linked module, ready to be instantiated.
 pub struct Loaded {
     pub(super) digest: Digest,
     pub(super) size_bytes: u64,
@@ -53,13 +53,13 @@ pub(super) struct DataTypeExports {
     pub apply: ComponentExportIndex,
     pub render: ComponentExportIndex,
     pub operations: ComponentExportIndex,
-    /// Applies an operation that may be repeated.
+    /// The idempotent variant of `apply`, which deduplicates retried operations.
     pub apply_once: Option<ComponentExportIndex>,
     pub edit: Option<ComponentExportIndex>,
     pub strict: Option<StrictExports>,
 }
 
-/// What a module says to strict tables.
+/// The functions that a module exports for strict tables.
 #[derive(Clone, Copy)]
 pub(super) struct StrictExports {
     pub is_only: ComponentExportIndex,
@@ -77,22 +77,22 @@ pub(super) struct Counters {
 }
 
 impl Loaded {
-    /// The SHA-256 of the bytes as they were uploaded.
+    /// Returns the SHA-256 digest of the uploaded binary.
     pub fn digest(&self) -> Digest {
         self.digest
     }
 
-    /// How many bytes were uploaded.
+    /// Returns the size of the uploaded binary.
     pub fn size_bytes(&self) -> u64 {
         self.size_bytes
     }
 
-    /// The module's own description.
+    /// Returns the metadata from the module's `describe` export.
     pub fn description(&self) -> &Description {
         &self.description
     }
 
-    /// Whether the module takes operations.
+    /// Returns the module's kind, derived from the interfaces that it exports.
     pub fn kind(&self) -> ModuleKind {
         match &self.exports.data_type {
             Some(_) if self.is_for_strict => ModuleKind::StrictType,
@@ -102,19 +102,19 @@ impl Loaded {
         }
     }
 
-    /// Whether the module counts a repeated operation once.
+    /// Returns true if the module deduplicates retried operations.
     pub fn counts_once(&self) -> bool {
         let exports = self.exports.data_type.as_ref();
         exports.is_some_and(|exports| exports.apply_once.is_some())
     }
 
-    /// Whether the module makes samples for the law check.
+    /// Returns true if the module generates sample values for the law check.
     #[cfg(test)]
     pub fn has_samples(&self) -> bool {
         self.exports.generate.is_some()
     }
 
-    /// The most fuel, and the most bytes of memory, that a single call has used.
+    /// Returns the peak fuel and the peak memory in bytes used by any single call.
     pub fn peaks(&self) -> (u64, u64) {
         (
             self.counters.fuel_peak.load(Ordering::Relaxed),
@@ -122,7 +122,7 @@ impl Loaded {
         )
     }
 
-    /// The module's figures since it was loaded.
+    /// Returns the module's execution statistics since it was loaded.
     pub fn figures(&self) -> ModuleFigures {
         ModuleFigures {
             folds: self.counters.folds.load(Ordering::Relaxed),
@@ -133,7 +133,7 @@ impl Loaded {
     }
 }
 
-/// The component that the bytes are, or the one that is made from them.
+/// Wraps a core module in a component. A component is returned unchanged.
 pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
     if bytes.len() as u64 > MAX_MODULE_BYTES {
         return Err(InvalidModule::TooLarge { size: bytes.len() as u64, limit: MAX_MODULE_BYTES });
@@ -147,8 +147,7 @@ pub(super) fn encode(engine: &Engine, bytes: &[u8]) -> Result<Vec<u8>, InvalidMo
     // The encoder expects a valid module.
     Module::validate(engine, bytes)
         .map_err(|error| InvalidModule::NotCompilable(one_line(&format!("{error:#}"))))?;
-    // A module with imports but without types for them is refused here. The encoder's error names
-    // the import.
+    // Encoding rejects a module with untyped imports, and the error names the import.
     contract::with_types(bytes)
         .and_then(|typed| ComponentEncoder::default().module(&typed))
         .and_then(|encoder| encoder.validate(true).encode())
@@ -161,7 +160,7 @@ pub(super) fn compile(engine: &Engine, component: &[u8]) -> Result<Component, In
         .map_err(|error| InvalidModule::NotCompilable(one_line(&format!("{error:#}"))))
 }
 
-/// Checks the imports and exports, and prepares the component for making instances.
+/// Type-checks a component's imports and exports, and pre-links it for fast instantiation.
 pub(super) fn link(
     engine: &Engine,
     component: &Component,
@@ -197,7 +196,7 @@ pub(super) fn link(
     Ok((pre, exports))
 }
 
-/// What a component exports for strict tables, if it does.
+/// Looks up the exports for strict tables. Returns `None` if the component lacks that interface.
 fn strict(interface: Interface<'_>) -> Result<Option<StrictExports>, InvalidModule> {
     let interface = Interface { name: abi::STRICT, ..interface };
     if !interface.is_there() {
@@ -209,8 +208,8 @@ fn strict(interface: Interface<'_>) -> Result<Option<StrictExports>, InvalidModu
     }))
 }
 
-/// Refuses every import except definitions of types: a component that exports functions over the
-/// contract's records has among its imports the interface that defines them, with only types in it.
+/// Rejects all imports except type definitions. Those must be allowed, because a component imports
+/// the interface that defines the record types of its exports.
 fn check_imports(engine: &Engine, component: &Component) -> Result<(), InvalidModule> {
     let ty = component.component_type();
     for (name, import) in ty.imports(engine) {
@@ -235,7 +234,7 @@ fn check_imports(engine: &Engine, component: &Component) -> Result<(), InvalidMo
     Ok(())
 }
 
-/// One exported interface.
+/// A named WIT interface to look up among a component's exports.
 #[derive(Clone, Copy)]
 struct Interface<'a> {
     component: &'a Component,
@@ -247,7 +246,8 @@ impl Interface<'_> {
         self.component.get_export_index(None, self.name).is_some()
     }
 
-    /// The function of another interface, if the component exports that one.
+    /// Looks up `function` in the optional interface `name`. Returns `None` if that interface is
+    /// not exported.
     fn optional<Params, Return>(
         self,
         name: &'static str,
@@ -262,7 +262,7 @@ impl Interface<'_> {
         found.transpose()
     }
 
-    /// The index of a function, after a check of its type.
+    /// Looks up an exported function, checks its type and returns its index.
     fn func<Params, Return>(&self, name: &str) -> Result<ComponentExportIndex, InvalidModule>
     where
         Params: ComponentNamedList + Lower,

@@ -1,4 +1,4 @@
-//! The sandbox itself: the engine, the loaded modules, and calls.
+//! The sandbox: owns the wasmtime engine and the loaded modules, and executes module calls.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -27,34 +27,33 @@ use crate::protocol::effect::{GuestSibling, Operation, View};
 use crate::protocol::id::ItemKey;
 use crate::{ModuleFigures, editions};
 
-/// How many modules a node may have loaded. Each is some hundred kilobytes of compiled code; a
-/// catalog names at most as many reconcilers.
+/// Maximum number of loaded modules per node, equal to the catalog's limit on reconcilers. Each
+/// takes a few hundred kilobytes of compiled code.
 pub const MAX_LOADED_MODULES: usize = 1024;
-/// How many epochs a call may take in the quick lane: some 20 ms, a thousand times what a fold of
-/// usual values takes.
+/// A call's time slice in the fast lane: about 20 ms, a thousand times a typical merge.
 const QUANTUM_EPOCHS: u64 = 2;
-/// After how many epochs a slow call is checked again, in case the sandbox closes.
+/// The interval at which a long-running call checks for shutdown or cancellation.
 const LOOK_EPOCHS: u64 = 50;
-/// What a result may hold besides its bytes: lengths, names, content types.
+/// Allowance on top of the output limit for a result's lengths, names and content types.
 const OUTPUT_OVERHEAD_BYTES: u64 = 64 << 10;
-/// How large samples for the law check, a description or an error may be; a guest's memory is the
-/// stricter limit.
+/// Output limit for generated law check samples. In practice, the module's memory limit is reached
+/// first.
 const MAX_SAMPLES_BYTES: u64 = 16 << 20;
-/// The longest content type that a view may carry: it becomes a header.
+/// Maximum length of a rendered view's content type, which is sent as an HTTP header.
 const MAX_CONTENT_TYPE_BYTES: usize = 256;
 
 thread_local! {
-    /// See [`fuel_burnt`].
+    /// Total fuel consumed by module calls on this thread.
     static FUEL_BURNT: Cell<u64> = const { Cell::new(0) };
 }
 
-/// How much fuel the calls of this thread have burnt in all. A call runs on the thread that makes
-/// it, so the difference before and after some calls is what they took.
+/// Returns the total fuel consumed by module calls on this thread. Calls run on the caller's
+/// thread, so the difference between two readings is the cost of the calls in between.
 pub fn fuel_burnt() -> u64 {
     FUEL_BURNT.get()
 }
 
-/// Why a sandbox cannot be made.
+/// An error creating a sandbox.
 #[derive(Debug, thiserror::Error)]
 pub enum SandboxError {
     #[error("the WebAssembly engine does not start; are the limits too large for this machine?")]
@@ -65,7 +64,7 @@ pub enum SandboxError {
     Thread(#[source] io::Error),
 }
 
-/// Compiles modules and calls them.
+/// Compiles WebAssembly modules and calls them under resource limits.
 pub struct Sandbox {
     engine: Engine,
     limits: SandboxLimits,
@@ -74,28 +73,29 @@ pub struct Sandbox {
     pub(super) epochs: Epochs,
 }
 
-/// What is known of a running guest: the size of its memories in all, and whether it asked for more
-/// than it may have.
+/// Host-side state of one module call: memory accounting, the remaining time and captured output.
 pub(super) struct Guest {
     memory_bytes: usize,
     memory_used: usize,
     memory_denied: bool,
-    /// How many epochs are left of its wall-clock backstop.
+    /// Epochs remaining until the wall-clock timeout.
     epochs_left: u64,
-    /// Whether it was told to end to make room for others.
+    /// Whether the host aborted the call because of overload, shutdown or cancellation.
     is_cut_short: bool,
-    /// The text that it has printed.
+    /// Debug output and panic messages from the module.
     words: Words,
 }
 
-/// How many epochs a call runs before its next check, at most as many as it has left.
+/// Returns the number of epochs until the call's next check, and deducts it from the remaining
+/// time.
 fn next_look(guest: &mut Guest, epochs: u64) -> u64 {
     let epochs = epochs.clamp(1, guest.epochs_left.max(1));
     guest.epochs_left = guest.epochs_left.saturating_sub(epochs);
     epochs
 }
 
-/// Decides whether a call that has run for so long may go on.
+/// Wasmtime's epoch callback: interrupts a call that has timed out or must be aborted, and
+/// otherwise extends its deadline.
 fn look(mut context: StoreContextMut<'_, Guest>) -> wasmtime::Result<UpdateDeadline> {
     let guest = context.data_mut();
     if guest.epochs_left == 0 {
@@ -151,14 +151,15 @@ impl ResourceLimiter for Guest {
 }
 
 impl Sandbox {
-    /// A sandbox without modules. It stores compiled code in `cache_dir`, if there is one;
-    /// `compiled.rs` says who must not be able to write there.
+    /// Creates an empty sandbox. Compiled code is cached in `cache_dir`, if given. Cached code runs
+    /// unverified, so other users must not be able to write to that directory.
     pub fn new(limits: SandboxLimits, cache_dir: Option<PathBuf>) -> Result<Self, SandboxError> {
         let engine = engine(&limits).map_err(|error| SandboxError::Engine(error.into()))?;
         Sandbox::on(engine, limits, cache_dir)
     }
 
-    /// A sandbox on this engine, which was made for the same limits.
+    /// Creates a sandbox on an existing engine, which must have been configured with the same
+    /// limits.
     pub(super) fn on(
         engine: Engine,
         limits: SandboxLimits,
@@ -172,25 +173,24 @@ impl Sandbox {
         Ok(Sandbox { engine, limits, cache, loaded: RwLock::default(), epochs })
     }
 
-    /// The limits of every call.
+    /// Returns the resource limits applied to each call.
     pub fn limits(&self) -> &SandboxLimits {
         &self.limits
     }
 
-    /// Makes a component of a core module with an embedded type, as it is done when a module
-    /// arrives; a component stays as it is. [`Sandbox::prepare`] does this, too.
+    /// Wraps a core module in a component, as [`Sandbox::prepare`] does. A component is returned
+    /// unchanged.
     pub fn encode(&self, bytes: &[u8]) -> Result<Vec<u8>, InvalidModule> {
         encode(&self.engine, bytes)
     }
 
-    /// Makes a module from uploaded bytes, without keeping it loaded. Blocks while it compiles
-    /// (tens of milliseconds).
+    /// Compiles a module without registering it for requests. Blocks for tens of milliseconds.
     pub fn prepare(&self, bytes: &[u8]) -> Result<Arc<Loaded>, InvalidModule> {
         let digest = Digest::of(bytes);
         if let Some(loaded) = self.loaded(digest) {
             return Ok(loaded);
         }
-        // A built-in has the digest of its released bytes, but its last edition runs.
+        // A built-in module keeps its released digest, but its latest build is executed.
         let (code, code_digest) = match editions::newest(digest) {
             Some(newest) => (newest, Digest::of(newest)),
             None => (bytes, digest),
@@ -200,7 +200,7 @@ impl Sandbox {
             Some(component) => component,
             None => {
                 let component = compile(&self.engine, &encode(&self.engine, code)?)?;
-                // A module that breaks the contract is not worth storing.
+                // Link first, so that invalid modules are not cached.
                 link(&self.engine, &component)?;
                 if let Some(cache) = &self.cache {
                     cache.put(code_digest, &component);
@@ -241,7 +241,7 @@ impl Sandbox {
         Ok(Arc::new(loaded))
     }
 
-    /// Makes a module from uploaded bytes and keeps it for requests. Blocks while it compiles.
+    /// Compiles a module and registers it for requests. Blocks during compilation.
     pub fn load(&self, bytes: &[u8]) -> Result<Arc<Loaded>, InvalidModule> {
         let prepared = self.prepare(bytes)?;
         let mut modules = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
@@ -249,23 +249,24 @@ impl Sandbox {
         if !room {
             return Err(InvalidModule::TooMany { limit: MAX_LOADED_MODULES });
         }
-        // If two threads load it at once, the first one stays, with its figures.
+        // If two threads load the same module concurrently, keep the first instance and its
+        // statistics.
         Ok(modules.entry(prepared.digest).or_insert(prepared).clone())
     }
 
-    /// A loaded module.
+    /// Returns the module with this digest, or `None` if it is not loaded.
     pub fn loaded(&self, digest: Digest) -> Option<Arc<Loaded>> {
         let modules = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
         modules.get(&digest).cloned()
     }
 
-    /// Unloads a module that no table needs any more; calls that are running go on.
+    /// Unloads a module that no table uses. Running calls are unaffected.
     pub fn unload(&self, digest: Digest) {
         let mut modules = self.loaded.write().unwrap_or_else(PoisonError::into_inner);
         modules.remove(&digest);
     }
 
-    /// The figures of each loaded module.
+    /// Returns the execution statistics of each loaded module.
     pub fn figures(&self) -> BTreeMap<Digest, ModuleFigures> {
         let modules = self.loaded.read().unwrap_or_else(PoisonError::into_inner);
         let figures = modules.iter().map(|(digest, loaded)| (*digest, loaded.figures()));
@@ -335,7 +336,7 @@ impl Sandbox {
         result
     }
 
-    /// Folds siblings, in the order in which they are given.
+    /// Merges `siblings`, in the given order, by calling the module's `fold` export.
     pub fn fold(
         &self,
         loaded: &Loaded,
@@ -362,8 +363,8 @@ impl Sandbox {
         Ok(outcome)
     }
 
-    /// Why an operation that the module has refused is none, whatever the state is; none if the
-    /// state forbids it, or if the module does not say.
+    /// Returns the reason if `operation` is invalid regardless of the item's state. Returns `None`
+    /// if it is well-formed or the module has no `check` export.
     pub fn fault_of(&self, loaded: &Loaded, operation: &[u8]) -> Result<Option<String>, Failure> {
         let exports = loaded.exports.data_type.as_ref();
         let Some(strict) = exports.and_then(|exports| exports.strict) else {
@@ -375,7 +376,8 @@ impl Sandbox {
         Ok(checked.err().map(|reason| one_line(&reason)))
     }
 
-    /// Applies an operation; [`Failure::Refused`] stands for the module's "bad operation".
+    /// Applies an operation to a state. Fails with [`CallError::Rejected`] if the module rejects
+    /// the operation.
     pub fn apply(
         &self,
         loaded: &Loaded,
@@ -413,7 +415,8 @@ impl Sandbox {
         Ok(state.into())
     }
 
-    /// Whether the module says that two values mean the same. One without `meaning` does not.
+    /// Returns true if the module considers two values equivalent. Returns false if it does not
+    /// export the `meaning` interface.
     pub fn calls_equal(&self, loaded: &Loaded, one: &[u8], other: &[u8]) -> Result<bool, Failure> {
         let Some(index) = loaded.exports.equal else {
             return Ok(false);
@@ -422,7 +425,7 @@ impl Sandbox {
         Ok(is_equal)
     }
 
-    /// Renders a state for a client.
+    /// Renders a data type's internal state as the value that clients read.
     pub fn render(
         &self,
         loaded: &Loaded,
@@ -446,7 +449,7 @@ impl Sandbox {
         Ok(View { body: view.body.into(), content_type: view.content_type.into() })
     }
 
-    /// The module's own sample values; empty if it has none.
+    /// Generates sample values for the law check. Returns `None` if the module has no generator.
     pub fn samples(
         &self,
         loaded: &Loaded,
@@ -457,7 +460,8 @@ impl Sandbox {
         index.map(|index| self.generate(loaded, index, seed, count)).transpose()
     }
 
-    /// The module's own sample operations; empty if it takes none.
+    /// Generates sample operations for the law check. Returns `None` if the module is not a data
+    /// type.
     pub fn operations(
         &self,
         loaded: &Loaded,
@@ -481,8 +485,8 @@ impl Sandbox {
         Ok(samples)
     }
 
-    /// Makes an instance and calls `describe`: this is what a call costs before any merging. For
-    /// the benchmark.
+    /// Instantiates the module and calls `describe`. Benchmarks use this to measure the fixed
+    /// overhead of a call.
     pub fn describe(&self, loaded: &Loaded) -> Result<Description, Failure> {
         let index = loaded.exports.describe;
         let result = self.call::<_, abi::DescribeResult>(loaded, index, (), OUTPUT_OVERHEAD_BYTES);
@@ -501,7 +505,7 @@ fn check_size(size: usize, limit_bytes: u64) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The arguments that every call about an item has.
+/// The table, item key and output limit shared by all module calls for one item.
 pub struct Call<'a> {
     table: &'a str,
     partition_key: Vec<u8>,
@@ -510,7 +514,7 @@ pub struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    /// A call about this item of the table with this name.
+    /// Creates the call context for the item `key` in `table`.
     pub fn new(table: &'a str, key: &ItemKey, max_output_bytes: u64) -> Self {
         let (_, partition_key, sort_key) = key.parts();
         Call { table, partition_key, sort_key, max_output_bytes }

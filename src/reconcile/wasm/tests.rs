@@ -1,4 +1,4 @@
-//! The sandbox's test suite, on real modules.
+//! Tests of the sandbox with real WebAssembly modules.
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -26,7 +26,7 @@ const IMPORTS: &[u8] = include_bytes!("../../../reconcilers/prebuilt/test/import
 
 fn limits() -> SandboxLimits {
     SandboxLimits {
-        // This is enough for the folds of the tests, and soon used up.
+        // Enough fuel for the tests' merges, but quickly exhausted by an infinite loop.
         fuel: 50_000_000,
         workers: 2,
         ..SandboxLimits::default()
@@ -113,7 +113,7 @@ fn workers(modules: &[&[u8]]) -> Workers {
     Workers::start(sandbox).expect("threads")
 }
 
-/// The answer of `misbehave` for a first sibling with this value.
+/// Runs a merge with the misbehaving test module. The first sibling's value selects the behaviour.
 fn misbehave(workers: &Workers, first: &str) -> GuestReply {
     let siblings = vec![sibling(Some(first), 1, 1, 1), sibling(Some("x"), 1, 2, 1)];
     ask(workers, request(MISBEHAVE, siblings))
@@ -127,7 +127,7 @@ fn failed(reason: &str) -> GuestReply {
     GuestReply::Failed(reason.to_owned())
 }
 
-/// Few addresses change where memories lie, and nothing that a guest or its caller notices.
+/// Runs under both memory strategies, which must be indistinguishable to modules and callers.
 #[test]
 fn every_way_to_misbehave_costs_one_answer_and_no_more() {
     for room in [Room::Usual, Room::Little] {
@@ -184,7 +184,8 @@ fn the_clock_stops_what_fuel_does_not() {
 #[test]
 fn the_clock_rests_while_nobody_calls_and_runs_again_for_who_does() {
     let limits = SandboxLimits {
-        // This is some seconds' worth, so that the test ends even if the clock stands still.
+        // Fuel for a few seconds, so that the test terminates even if the epoch ticker stays
+        // parked.
         fuel: 4_000_000_000,
         deadline_ms: 30,
         ..limits()
@@ -249,7 +250,7 @@ fn garbage_is_refused_with_a_reason() {
     let empty_component = b"\0asm\x0d\0\x01\0";
     let missing = InvalidModule::MissingExport("kinfold:reconciler/reconcile@1.0.0");
     assert_eq!(refused(empty_component), missing);
-    // An empty core module, without even a type for the encoder.
+    // An empty core module, which has no type metadata either.
     let empty_core = refused(b"\0asm\x01\0\0\0");
     assert!(
         matches!(empty_core, InvalidModule::MissingExport(_) | InvalidModule::NotEncodable(_)),
@@ -275,7 +276,7 @@ fn a_full_queue_answers_at_once_and_closing_answers_the_rest() {
         let siblings = vec![sibling(Some("a"), 1, 1, 1), sibling(Some("b"), 1, 2, 1)];
         workers.submit(request(MISBEHAVE, siblings), done);
     };
-    // The callback of the first answer keeps the only thread busy.
+    // Block the only worker thread inside the first request's callback.
     let (entered, thread_is_held) = mpsc::channel();
     let (release, released) = mpsc::channel::<()>();
     ask(Box::new(move |_, _| {
@@ -292,7 +293,7 @@ fn a_full_queue_answers_at_once_and_closing_answers_the_rest() {
     assert_eq!((workers.queue_depth(), workers.refused()), (2, 1));
     release.send(()).expect("the thread waits");
     workers.close();
-    // Each request was answered once: folded before the close, or refused by it.
+    // Each queued request got exactly one response: a result, or a rejection due to shutdown.
     let rest: Vec<GuestReply> = answers.try_iter().collect();
     assert_eq!(rest.len(), 2);
     let legal = [GuestReply::Overloaded, done("ab")];
@@ -316,7 +317,7 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
     };
     let good = std::fs::read(file).expect("compiled code");
 
-    // If the code were compiled again, the file would be written anew.
+    // A recompilation would rewrite the file and change its modification time.
     let before = std::fs::metadata(file).expect("a file").modified().expect("a time");
     open().load(MISBEHAVE).expect("from the cache");
     let after = std::fs::metadata(file).expect("a file").modified().expect("a time");
@@ -341,7 +342,7 @@ fn compiled_code_is_kept_and_a_damaged_file_is_made_again() {
             metadata.permissions().mode() & 0o777
         };
         assert_eq!((mode(&cache), mode(file)), (0o700, 0o600));
-        // A file that other users may write is not trusted, whatever it holds.
+        // A world-writable cache file is not trusted, even if its contents are valid.
         let open_to_all = std::fs::Permissions::from_mode(0o666);
         std::fs::set_permissions(file, open_to_all).expect("a mode");
         open().load(MISBEHAVE).expect("compiled again");
@@ -411,7 +412,8 @@ fn or_cart_folds_applies_and_renders_in_one_request() {
         operate(&workers, cart, vec![], operation(r#"{"add":"apple","quantity":2}"#, 1));
     assert_eq!(&view.body[..], br#"{"apple":2}"#);
     assert_eq!(&*view.content_type, "application/json");
-    // At the same time another node adds a pear. Then a client that saw both removes the apple.
+    // Another node concurrently adds a pear. A client that has seen both states then removes the
+    // apple.
     let mut elsewhere = operation(r#"{"add":"pear"}"#, 1);
     elsewhere.dot.actor.node = NodeId(2);
     let (two, _) = operate(&workers, cart, vec![], elsewhere);
@@ -483,8 +485,8 @@ fn a_call_ends_when_nobody_wants_it_any_more() {
     let siblings = [sibling(Some("spin"), 1, 1, 1), sibling(Some("spin"), 1, 2, 1)];
     let count = Rc::new(Cell::new(0));
     let looks = count.clone();
-    // The client goes while the module runs: neither the fuel nor the module's own deadline ends
-    // the call.
+    // Simulate a client disconnect during the call. The fuel limit and timeout are too high to stop
+    // it.
     let is_wanted = move || {
         looks.set(looks.get() + 1);
         looks.get() < 3

@@ -1,34 +1,33 @@
-//! Receives the text that a module prints, and the reason of its panics.
+//! Captures debug output and panic messages from modules.
 //!
-//! A module has no import for text. But it may ask for memory: a request for more pages than any
-//! memory has carries three bytes of text below a `K`. The request is refused, as it would be
-//! anyway. `reconcilers/sdk/src/words.rs` is the sending side.
+//! Modules have no imports, so the SDK sends text through `memory.grow`: an impossibly large page
+//! count encodes the marker `K` in its top byte and three bytes of text below it. The host records
+//! the text and denies the request, as it would anyway.
 
 use std::cell::RefCell;
 
 use super::engine::WASM_PAGE_BYTES;
 
-/// How many bytes of text are kept of a call, and of a thread: as much as a person reads.
+/// Maximum debug output retained per call and per thread, about as much as a person will read.
 const MAX_BYTES: usize = 4 << 10;
 
 thread_local! {
-    /// See [`take_words`].
+    /// Debug output of this thread's module calls, drained by [`take_debug_output`].
     static SAID: RefCell<Vec<u8>> = const { RefCell::new(Vec::new()) };
 }
 
-/// The text that modules have printed in this thread's calls since the last call of this function;
-/// only the beginning, if it was long.
+/// Drains the text that modules have printed on this thread. Long output is truncated.
 pub fn take_words() -> String {
     let said = SAID.take();
     String::from_utf8_lossy(&said).trim().to_owned()
 }
 
-/// The text that a module prints in one call.
+/// The text that a module has printed during one call.
 #[derive(Default)]
 pub(super) struct Words(Vec<u8>);
 
 impl Words {
-    /// Whether a request for this much more memory carries text, which is then stored.
+    /// Records the text encoded in a `memory.grow` request. Returns false for a real allocation.
     pub fn hear(&mut self, more_bytes: usize) -> bool {
         let pages = u32::try_from(more_bytes / WASM_PAGE_BYTES).unwrap_or(0);
         let [b'K', text @ ..] = pages.to_be_bytes() else {
@@ -40,12 +39,12 @@ impl Words {
         true
     }
 
-    /// The whole text.
+    /// Returns the captured bytes.
     pub fn text(&self) -> &[u8] {
         &self.0
     }
 
-    /// Hands the text to [`take_words`].
+    /// Moves the captured text to the thread-local buffer that [`take_debug_output`] drains.
     pub fn keep(self) {
         if !self.0.is_empty() {
             SAID.with_borrow_mut(|said| {

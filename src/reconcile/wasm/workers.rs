@@ -1,8 +1,9 @@
-//! The threads that run guests: [`Guests`] over a [`Sandbox`], in two lanes (`lanes.rs`).
+//! The worker thread pool that executes module requests in a [`Sandbox`], with a fast lane and a
+//! slow lane.
 //!
-//! Promises: every request is answered exactly once, also when the sandbox closes and when the host
-//! itself panics; with a full queue the answer comes at once; as many threads as the limits say are
-//! there for quick calls, whatever the slow ones do. Not promised: any order between requests.
+//! Guarantees: every request gets exactly one response, even on shutdown or if host code panics. A
+//! full queue rejects immediately. The configured number of threads always serves the fast lane,
+//! regardless of slow calls. Requests may complete in any order.
 
 use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -21,15 +22,15 @@ use crate::clock::{Clock, SystemClock};
 use crate::protocol::effect::{GuestReply, GuestRequest, GuestSibling};
 use crate::{Done, Guests, amendments, patience, sharing};
 
-/// How long a request may wait behind a slow call of its module and still be run: after that its
-/// client has been answered without it.
+/// Maximum time that a request may queue in the slow lane. After that, its client has timed out, so
+/// the request is rejected.
 const MAX_WAIT_MS: u64 = 10_000;
-/// The niceness of threads in the slow lane: a thirtieth of a core while other threads want it
-/// (Linux gives 36 shares to 1,024), which is enough not to hold a lock for long.
+/// Niceness of slow-lane threads. Under contention they get about 1/30 of a core (Linux weight 36
+/// against 1,024), enough that they do not hold locks for long.
 #[cfg(target_os = "linux")]
 const SLOW_NICENESS: i32 = 15;
 
-/// The threads that run guests, with one bounded queue.
+/// A pool of threads that execute module requests from a bounded queue.
 pub struct Workers {
     shared: Arc<Shared>,
 }
@@ -40,7 +41,7 @@ struct Shared {
     wake: Condvar,
     refused: AtomicU64,
     clock: SystemClock,
-    /// All threads that were started and may still run.
+    /// Join handles of all worker threads that may still be running.
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
 
@@ -56,16 +57,16 @@ struct Job {
     since_ms: u64,
 }
 
-/// The state of a thread that runs guests.
+/// A worker thread's scheduling state for its current request.
 struct Place {
     shared: Arc<Shared>,
-    /// The module and item of the present call.
+    /// The module and item of the current call.
     about: About,
-    /// Whether the thread was moved to the slow lane. It never comes back from there.
+    /// Whether the thread has been demoted to the slow lane. Demotion is permanent.
     is_slow: bool,
-    /// Whether a call of the present request has outlasted its quantum.
+    /// Whether a call for the current request has exceeded its time slice.
     has_overrun: bool,
-    /// Whether the call had to end then, because there were as many slow calls as allowed.
+    /// Whether the call was aborted because the slow lane was full.
     has_no_room: bool,
 }
 
@@ -73,10 +74,11 @@ thread_local! {
     static PLACE: RefCell<Option<Place>> = const { RefCell::new(None) };
 }
 
-/// Called when a call on this thread has outlasted its quantum. Returns whether it may go on.
+/// Handles a call on this thread that has exceeded its time slice. Returns false if the call must
+/// be aborted.
 pub(super) fn may_go_on() -> bool {
     PLACE.with_borrow_mut(|place| match place {
-        // Law checks and dry runs have threads of their own.
+        // Not a worker thread: law checks and dry runs continue unless they are cancelled.
         None => !patience::is_over(),
         Some(place) => place.may_go_on(),
     })
@@ -111,9 +113,9 @@ impl Place {
     }
 }
 
-/// Gives this thread a low priority, for good.
+/// Permanently lowers this thread's scheduling priority.
 fn step_back() {
-    // On Linux "the calling process" means the calling thread here (setpriority(2)).
+    // On Linux, `setpriority(2)` on "the calling process" affects only the calling thread.
     #[cfg(target_os = "linux")]
     if let Err(error) = rustix::process::setpriority_process(None, SLOW_NICENESS) {
         tracing::warn!(%error, "a slow call keeps its priority");
@@ -129,7 +131,7 @@ impl Shared {
         self.threads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next request; none when the sandbox closes.
+    /// Blocks until a fast-lane request is available. Returns `None` on shutdown.
     fn next(&self) -> Option<Job> {
         let mut queue = self.queue();
         loop {
@@ -149,7 +151,7 @@ impl Shared {
     }
 }
 
-/// Starts one more thread of the quick lane.
+/// Spawns a fast-lane worker thread.
 fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
     let mut threads = shared.threads();
     threads.retain(|thread| !thread.is_finished());
@@ -162,8 +164,8 @@ fn start_thread(shared: &Arc<Shared>) -> Result<(), SandboxError> {
     Ok(())
 }
 
-/// Runs requests of the quick lane until the sandbox closes, or until one of them moves this thread
-/// to the slow lane; then it runs the waiting requests of that module.
+/// Runs fast-lane requests until shutdown or until this thread is demoted. A demoted thread runs
+/// its module's deferred requests and then exits.
 fn serve(shared: &Arc<Shared>) {
     while let Some(job) = shared.next() {
         let digest = job.about.0;
@@ -177,7 +179,7 @@ fn serve(shared: &Arc<Shared>) {
                 queue.lanes.next_slow(digest, !place.has_overrun)
             };
             let now_ms = shared.clock.now().monotonic_ms;
-            // Requests that return to the quick lane need a thread.
+            // Wake the workers, because deferred requests may have returned to the fast lane.
             shared.wake.notify_all();
             match next {
                 None => return,
@@ -191,7 +193,7 @@ fn serve(shared: &Arc<Shared>) {
     }
 }
 
-/// Runs one request and answers it. Returns the thread's state after that.
+/// Runs one request and sends its response, or requeues it. Returns the worker's resulting state.
 fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> Place {
     PLACE.set(Some(Place {
         shared: shared.clone(),
@@ -206,7 +208,7 @@ fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> Place {
     let place = PLACE.take().expect("nobody else takes it");
     let mut job = Some(job);
     if place.has_no_room && reply == GuestReply::Overloaded {
-        // The module has other slow calls: this request is run again behind them.
+        // The slow lane was full, so retry the request after the module's other slow calls.
         let mut queue = shared.queue();
         job = match job.take() {
             Some(job) if !queue.closed => queue.lanes.push_again(job.about, job).err(),
@@ -220,7 +222,7 @@ fn run_job(shared: &Arc<Shared>, job: Job, is_slow: bool) -> Place {
 }
 
 impl Workers {
-    /// Starts as many threads as the sandbox's limits say.
+    /// Starts the number of worker threads configured in the sandbox's limits.
     pub fn start(sandbox: Arc<Sandbox>) -> Result<Self, SandboxError> {
         let count = sandbox.limits().worker_count();
         let lanes = Lanes::new(sandbox.limits().queue);
@@ -240,29 +242,29 @@ impl Workers {
         Ok(workers)
     }
 
-    /// The sandbox that the threads use.
+    /// Returns the sandbox that the workers use.
     pub fn sandbox(&self) -> &Arc<Sandbox> {
         &self.shared.sandbox
     }
 
-    /// How many requests wait for a thread.
+    /// Returns the number of queued requests.
     #[cfg(test)]
     pub fn queue_depth(&self) -> u64 {
         self.shared.queue().lanes.waiting() as u64
     }
 
-    /// How many calls have outlasted their quantum and still run.
+    /// Returns the number of running calls that have exceeded their time slice.
     pub fn slow_calls(&self) -> u64 {
         self.shared.queue().lanes.slow_calls() as u64
     }
 
-    /// How many requests met a full queue.
+    /// Returns the number of requests rejected because of overload.
     pub fn refused(&self) -> u64 {
         self.shared.refused.load(Ordering::Relaxed)
     }
 
-    /// Refuses the waiting requests, lets the threads finish their present ones (slow calls are cut
-    /// short), and ends them. Later requests are answered `Overloaded`.
+    /// Shuts the pool down: rejects queued requests, aborts slow calls, lets fast calls finish and
+    /// joins the threads. Later requests get `Overloaded`.
     pub fn close(&self) {
         let waiting = {
             let mut queue = self.shared.queue();
@@ -275,14 +277,15 @@ impl Workers {
         }
         let me = thread::current().id();
         loop {
-            // A call that is outlasting its quantum at this moment may have started one more
+            // Repeat, because a call that is being demoted concurrently may have spawned another
             // thread.
             let threads = std::mem::take(&mut *self.shared.threads());
             if threads.is_empty() {
                 return;
             }
             for thread in threads {
-                // The last owner may be a `done` that runs on one of these threads.
+                // Do not join the current thread: a callback on a worker may be dropping the last
+                // reference to the pool.
                 if thread.thread().id() != me && thread.join().is_err() {
                     tracing::error!("a thread that ran guests had panicked");
                 }
@@ -311,8 +314,8 @@ impl Drop for Workers {
     }
 }
 
-/// Runs one request on this thread and counts it. Workers do this with each request; other callers
-/// can do it without workers.
+/// Executes a request on the current thread and updates the module's statistics. Can be called
+/// without a worker pool.
 pub fn run(sandbox: &Sandbox, request: &GuestRequest) -> GuestReply {
     let Some(loaded) = sandbox.loaded(request.digest) else {
         return GuestReply::Missing;
@@ -337,7 +340,8 @@ pub fn run(sandbox: &Sandbox, request: &GuestRequest) -> GuestReply {
         Err(_) => GuestReply::Failed("the sandbox itself failed; see this node's log".to_owned()),
     };
     if request.is_stand_in {
-        // A state that another version left is not this module's fault.
+        // Do not count fallback requests: failing on another version's state is not this module's
+        // fault.
         return reply;
     }
     loaded.counters.folds.fetch_add(1, Ordering::Relaxed);
@@ -359,7 +363,8 @@ fn refused(why: String, is_wrong: bool) -> GuestReply {
     GuestReply::BadOperation { why, is_wrong }
 }
 
-/// Whether the request is so large that the module is not at fault for a large output.
+/// Returns true if the input is at least half the output limit, in which case oversized output is
+/// not the module's fault.
 fn is_large(request: &GuestRequest) -> bool {
     let values = request.siblings.iter();
     let values = values.filter_map(|sibling| sibling.version.value.as_ref());
@@ -369,9 +374,8 @@ fn is_large(request: &GuestRequest) -> bool {
     bytes as u64 >= request.max_output_bytes / 2
 }
 
-/// Whether a data type could have left this state: it folds the state alone to the same bytes. If
-/// it reads the state but would write it differently, the state has parts that it does not know,
-/// and would lose.
+/// Checks that this module version could have written a state: merging the state alone must return
+/// an equal value. Otherwise the state contains data that this version would lose.
 fn is_own(
     sandbox: &Sandbox,
     loaded: &Loaded,
@@ -389,7 +393,7 @@ fn is_own(
     }
 }
 
-/// Folds, applies and renders, as far as the request asks for it.
+/// Merges the request's siblings, then applies its operation and renders the result if requested.
 fn answer(
     sandbox: &Sandbox,
     loaded: &Loaded,
@@ -407,7 +411,7 @@ fn answer(
             sandbox.fold(loaded, &call, std::slice::from_ref(only))?;
             None
         }
-        // A single version needs no merging.
+        // A single sibling needs no merge.
         [only] => only.version.value.clone(),
         siblings => match sandbox.fold(loaded, &call, siblings)? {
             Outcome::Merged(value) => Some(value.into()),
@@ -422,11 +426,12 @@ fn answer(
         match sandbox.apply(loaded, &call, state.as_deref(), operation) {
             Ok(changed) => state = Some(changed),
             Err(Failure::Refused(reason)) => {
-                // The module may have failed because it cannot read the state.
+                // Render the state to distinguish an unreadable state from a rejected operation.
                 if let Some(state) = &state {
                     sandbox.render(loaded, state, request.max_output_bytes)?;
                 }
-                // Only strict tables ask whose fault it is, and they have no edits.
+                // Skip validation for edits: only strict tables distinguish malformed operations,
+                // and they do not support edits.
                 let fault = match operation.basis {
                     Some(_) => None,
                     None => sandbox.fault_of(loaded, &operation.body)?,
@@ -437,7 +442,7 @@ fn answer(
             Err(failure) => return Err(failure),
         }
     }
-    // A deleted item has no view, and neither has a plain reconciler's value.
+    // Only a data type's state is rendered; deleted items and plain values have no view.
     let view = match &state {
         Some(state) if request.render && loaded.kind().takes_operations() => {
             Some(sandbox.render(loaded, state, request.max_output_bytes)?)

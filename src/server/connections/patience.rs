@@ -1,9 +1,9 @@
-//! The stream of one client's connection, and how long the client is given.
+//! A wrapper for client sockets that adds read backpressure and a write timeout.
 //!
-//! Promises: nothing of a next request is read while the gate has no room, for [`gate::MAX_WAIT`]
-//! at most; a client that takes nothing of its answer for [`MAX_STALL`] gets an error of the
-//! stream, which ends its connection; requests that waited while the process [stood
-//! still](super::pulse) are told from those that came since.
+//! Guarantees: while the node is at its request limit, the next request stays unread, for at most
+//! [`limiter::MAX_ADMISSION_WAIT`]. If the client reads none of its response for
+//! [`MAX_WRITE_STALL`], the write fails and the connection closes. Requests that were queued during
+//! a [process pause](super::pause_detector) are flagged as stale.
 
 use std::cell::RefCell;
 use std::future::Future;
@@ -23,20 +23,21 @@ use kinfold_net::Dated;
 use super::pulse::{Felt, Pulse};
 use crate::api::gate::{self, Gate};
 
-/// How long a client may take nothing of what it is sent. Answers that the system's buffers hold do
-/// not count, so that a client at the far end of a slow line is not affected.
+/// How long a write may make no progress before the connection is closed. Data in the socket
+/// buffers counts as written, so clients on slow links are not affected.
 pub const MAX_STALL: Duration = Duration::from_secs(20);
 
-/// Up to which length an answer is handed to the system in one piece: copying that much costs less
-/// than having the system handle two pieces.
+/// Responses up to this size are copied into one buffer, because that is cheaper than a vectored
+/// write.
 const SHORT_BYTES: usize = 2048;
 
 thread_local! {
-    /// The buffer in which the pieces of a short answer are joined.
+    /// Scratch buffer for coalescing the slices of a small response.
     static JOINED: RefCell<Vec<u8>> = RefCell::new(Vec::with_capacity(SHORT_BYTES));
 }
 
-/// Joins the pieces and calls `write` with them, unless they are longer than a short answer.
+/// Calls `write` with `slices` as one contiguous buffer. Returns `None` if that would copy more
+/// than `MAX_COALESCED_BYTES`.
 fn join<T>(pieces: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option<T> {
     if let [whole] = pieces {
         return Some(write(whole));
@@ -51,26 +52,27 @@ fn join<T>(pieces: &[IoSlice<'_>], write: impl FnOnce(&[u8]) -> T) -> Option<T> 
     })
 }
 
-/// The state of a connection.
+/// Per-connection flags shared between the socket wrapper and the request handler.
 #[derive(Default)]
 pub(super) struct Hand {
-    /// Whether a request is being answered: bytes that are read then belong to it.
+    /// Whether a request is being handled. Bytes read during that time belong to its body.
     pub(super) is_busy: AtomicBool,
-    /// Whether the connection is a peer's. Peers say themselves how old their messages are.
+    /// Whether this is a peer connection. Peers are exempt from the staleness check, because their
+    /// messages carry their own age.
     pub(super) is_peers: AtomicBool,
-    /// Whether the request that is being read waited while the process stood still.
+    /// Whether the request being read was queued in the socket during a process pause.
     pub(super) has_waited: AtomicBool,
 }
 
-/// Where a connection waits before it reads its next request: until there is room, or until it has
-/// waited for long enough.
+/// Applies backpressure to one connection: delays reading its next request until a permit is
+/// available or `max_wait` has elapsed.
 pub(super) struct Door {
     gate: Arc<Gate>,
     pulse: Arc<Pulse>,
     felt: Felt,
     pub(super) hand: Arc<Hand>,
-    /// Both are set while the connection waits for room: the notice of room, and the end of its
-    /// patience, which lasts until something was read.
+    /// Notifies the connection of a free permit. Set while the connection waits, as is
+    /// `wait_deadline`, which is only cleared by the next read.
     room: Option<Pin<Box<OwnedNotified>>>,
     patience: Option<Pin<Box<Sleep>>>,
     max_wait: Duration,
@@ -89,7 +91,8 @@ impl Door {
         }
     }
 
-    /// Ready when the next bytes may be read.
+    /// Returns `Ready` when the connection may read: it has an active request, a permit is free, or
+    /// the wait has timed out.
     fn poll_open(&mut self, context: &mut Context<'_>) -> Poll<()> {
         while !self.hand.is_busy.load(Ordering::Relaxed) && self.gate.is_full() {
             let max_wait = self.max_wait;
@@ -104,21 +107,22 @@ impl Door {
             self.room = None;
         }
         if let Some(mut room) = self.room.take() {
-            // A notice of room that is dropped unread would go to the next connection that waits,
-            // which would find the room taken.
+            // Consume any pending notification. Dropping it would wake the next waiter, which would
+            // find the permit already taken.
             let _taken = room.as_mut().poll(context);
         }
         Poll::Ready(())
     }
 
-    /// Called after a read: notes whether the bytes waited while the process stood still.
+    /// Flags the request as stale if the bytes just read were queued during a process pause. Fails
+    /// if that request is already being handled.
     fn note_age(&mut self, stream: &impl Dated) -> io::Result<()> {
         if self.hand.is_peers.load(Ordering::Relaxed) || !self.felt.has_waited(&self.pulse, stream)
         {
             return Ok(());
         }
         if self.hand.is_busy.load(Ordering::Relaxed) {
-            // These bytes are the rest of a request that was begun.
+            // The handler has already started on this request, so abort it by failing the read.
             return Err(io::Error::new(
                 io::ErrorKind::TimedOut,
                 "the process stood still while this request came",
@@ -128,38 +132,40 @@ impl Door {
         Ok(())
     }
 
-    /// Called after the door let the connection read. `has_nothing` says that nothing was there.
+    /// Clears the wait deadline after a read attempt. `was_pending` is true if no data was
+    /// available.
     fn note_read(&mut self, has_nothing: bool) {
         if self.patience.take().is_some() && has_nothing {
-            // The connection does not need the room, so the next one gets it.
+            // This connection is idle and does not need the permit, so wake the next waiter.
             self.gate.tell_of_room();
         }
     }
 }
 
-/// A connection that reads when its door is open, if it has one, and fails when nothing can be
-/// written for [`MAX_STALL`].
+/// A client socket with optional read backpressure. Writes fail if they make no progress for
+/// [`MAX_WRITE_STALL`].
 pub(super) struct Impatient<S> {
     stream: S,
     door: Option<Door>,
-    /// Runs while a write waits.
+    /// Timer that runs while a write is blocked.
     stall: Option<Pin<Box<Sleep>>>,
     max_stall: Duration,
 }
 
 impl<S> Impatient<S> {
-    /// A connection without a door.
+    /// Wraps `stream` without read backpressure.
     pub(super) fn new(stream: S) -> Self {
         Impatient { stream, door: None, stall: None, max_stall: MAX_STALL }
     }
 
-    /// Has the connection wait at this door.
+    /// Enables read backpressure through `read_gate`.
     pub(super) fn with(mut self, door: Door) -> Self {
         self.door = Some(door);
         self
     }
 
-    /// Passes on the result of a write, unless the write has waited for too long.
+    /// Returns the result of a write, or a timeout error if writes have been blocked for
+    /// `max_stall`.
     fn watch<T>(
         &mut self,
         context: &mut Context<'_>,
@@ -244,7 +250,7 @@ mod tests {
 
     use super::*;
 
-    /// A connection whose bytes never waited.
+    /// A test stream that always reports zero time in the socket queue.
     struct Undated(tokio::io::DuplexStream);
 
     impl Dated for Undated {
@@ -287,7 +293,7 @@ mod tests {
             near
         });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        // The connection that has nothing to ask came last, so the room is offered to it first.
+        // Waiters are woken in LIFO order, so this idle connection is offered the permit first.
         let (mut idle, _silent, _) = polite(600_000);
         let idling = tokio::spawn(async move { idle.read(&mut [0; 1]).await });
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -296,11 +302,11 @@ mod tests {
         let mut near = reading.await.expect("it is passed on");
         passes.push(gate.enter().expect("room"));
         assert!(gate.is_full());
-        // Bytes that belong to a request in hand are read at once.
+        // The body of an active request is read without waiting for a permit.
         hand.is_busy.store(true, Ordering::Relaxed);
         near.read_exact(&mut byte).await.expect("read");
         assert_eq!(&byte, b"b");
-        // No connection waits forever.
+        // After `max_wait`, the connection reads even if no permit is free.
         let (mut near, mut far, _) = polite(20);
         far.write_all(b"c").await.expect("taken");
         near.read_exact(&mut byte).await.expect("read");
@@ -320,7 +326,7 @@ mod tests {
         assert_eq!(joined(&[&long, b""]).as_deref(), Some(&long[..]));
         assert_eq!(joined(&[b"h", &long]), None);
         assert_eq!(joined(&[&long, b"", b"t"]), None);
-        // A single piece needs no joining.
+        // A single slice is passed through, whatever its size.
         let longer = [7; SHORT_BYTES + 1];
         assert_eq!(joined(&[&longer]).as_deref(), Some(&longer[..]));
     }
@@ -329,7 +335,7 @@ mod tests {
     async fn who_takes_nothing_is_given_up() {
         let (near, mut far) = tokio::io::duplex(64);
         let mut near = Impatient { max_stall: Duration::from_millis(20), ..Impatient::new(near) };
-        // The buffer takes what fits, and the rest once the reader takes some.
+        // The first write fills the buffer. The second completes once the client reads.
         near.write_all(&[1; 64]).await.expect("it fits");
         let taking = tokio::spawn(async move {
             let mut taken = [0; 128];

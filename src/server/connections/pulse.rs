@@ -1,12 +1,14 @@
-//! Notices when this process stood still, and which requests waited in its sockets meanwhile.
+//! Detects process pauses, and identifies requests that were queued in sockets during a pause.
 //!
-//! A process that is stopped, or gets no processor, leaves requests unread. Their clients give up,
-//! and write through another node. If such a request were carried out when the process goes on, it
-//! would overwrite those later writes. So each connection notices what it reads after a standstill,
-//! and asks the system how long that waited. Promises: a request that changes something and waited
-//! for [`STANDSTILL_MS`] is refused before anything is done; a request that came since is not.
-//! Where the system does not tell, the first request after a standstill is refused, however young.
-//! Not promised: anything where a machine is paused together with its clock.
+//! A process that is stopped or starved of CPU leaves requests unread. Their clients time out and
+//! write through another node. Executing such a request after the process resumes would overwrite
+//! those later writes. Each connection therefore asks the kernel, on its first read after a pause,
+//! how long the data was queued.
+//!
+//! Guarantees: a mutating request that was queued for [`PAUSE_THRESHOLD_MS`] is rejected before it
+//! has any effect, and a newer request is not. If the kernel does not report the queue time, the
+//! first request after a pause is rejected regardless of its age. A VM that is paused together with
+//! its clock is not detected.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -17,17 +19,17 @@ use tokio::time::MissedTickBehavior;
 use crate::clock::Stopwatch;
 use crate::protocol::time::STANDSTILL_MS;
 
-/// The longest time between two beats.
+/// Maximum interval between the pause detector's heartbeats.
 const BEAT: Duration = Duration::from_millis(100);
-/// How many bits hold the time of the last beat, in milliseconds: enough for centuries. The bits
-/// above count standstills.
+/// Number of low bits of the packed state that hold the last heartbeat time in milliseconds, enough
+/// for centuries. The high bits count pauses.
 const TIME_BITS: u32 = 44;
 
-/// Counts the standstills of this process.
+/// Counts process pauses by detecting gaps between heartbeats.
 pub struct Pulse {
     began: Stopwatch,
-    /// The last beat and the number of standstills, in one number. So each standstill is counted
-    /// once, and every connection that feels the pulse after it knows of it.
+    /// The last heartbeat time and the pause count, packed into one atomic. Each pause is thus
+    /// counted once and is visible to every later heartbeat.
     state: AtomicU64,
 }
 
@@ -38,12 +40,12 @@ impl Default for Pulse {
 }
 
 impl Pulse {
-    /// The pulse of a process that has had no standstill.
+    /// Creates a detector with a pause count of zero.
     pub fn new() -> Self {
         Pulse { began: Stopwatch::start(), state: AtomicU64::new(0) }
     }
 
-    /// Beats, and returns how many standstills there were.
+    /// Records a heartbeat and returns the number of pauses so far.
     fn feel(&self) -> u64 {
         self.beat(self.began.elapsed_ms())
     }
@@ -69,7 +71,7 @@ impl Pulse {
         }
     }
 
-    /// Beats forever, and logs standstills.
+    /// Records heartbeats and logs each detected pause. Never returns.
     pub(super) async fn go_on(&self) {
         let mut beats = tokio::time::interval(BEAT);
         beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -88,10 +90,10 @@ impl Pulse {
     }
 }
 
-/// What one connection knows of the pulse.
+/// Tracks which process pauses one connection has already seen.
 pub(super) struct Felt {
-    /// The number of standstills at the connection's last read. None before that: a new connection
-    /// may have waited to be accepted.
+    /// The pause count at the connection's last read. `None` before the first read, which is always
+    /// checked because the connection may have waited in the listen backlog.
     stops: Option<u64>,
 }
 
@@ -100,7 +102,7 @@ impl Felt {
         Felt { stops: None }
     }
 
-    /// Whether the bytes that were just read waited while the process stood still.
+    /// Returns whether the bytes just read were queued in the socket during a process pause.
     pub(super) fn has_waited(&mut self, pulse: &Pulse, stream: &impl Dated) -> bool {
         let stops = Some(pulse.feel());
         if std::mem::replace(&mut self.stops, stops) == stops {
@@ -138,14 +140,14 @@ mod tests {
         let pulse = Pulse::new();
         let mut felt = Felt::new();
         assert!(!felt.has_waited(&pulse, &Waited(Some(3))));
-        // Without a standstill the system is not asked.
+        // The socket queue time is only checked after a pause.
         assert!(!felt.has_waited(&pulse, &Waited(Some(60_000))));
         pulse.state.fetch_add(1 << TIME_BITS, Ordering::Relaxed);
         let mut other = Felt { stops: felt.stops };
         assert!(felt.has_waited(&pulse, &Waited(Some(STANDSTILL_MS))));
         assert!(!felt.has_waited(&pulse, &Waited(Some(STANDSTILL_MS))));
         assert!(!other.has_waited(&pulse, &Waited(Some(5))));
-        // A new connection waited in the listener's backlog.
+        // A new connection is always checked, because it may have waited in the listen backlog.
         assert!(Felt::new().has_waited(&pulse, &Waited(Some(5_000))));
         assert!(Felt::new().has_waited(&pulse, &Waited(None)));
     }

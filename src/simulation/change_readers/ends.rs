@@ -1,6 +1,5 @@
-//! Tests that readers of changes hear of items that expire: whatever folds a table, its readers get
-//! everything that a GET does not find any more within a minute, even if no client reads or writes
-//! it.
+//! Tests that the change feed reports expired items within a minute, for every kind of reconciler,
+//! even if no client accesses them.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -17,11 +16,11 @@ use crate::protocol::context::Context;
 use crate::protocol::machine::Upkeep;
 use crate::protocol::message::{Ask, ItemRequest};
 
-/// The reconciler of each table.
+/// Name and reconciler of each test table.
 const FOLDED_BY: [(&str, Option<&str>); 3] =
     [("raw", None), ("union", Some("lines")), ("last", Some("lww"))];
 const HEARD_WITHIN_MS: u64 = 60_000;
-/// How long after the write each value ends.
+/// The TTLs to combine. `None` means no expiry.
 const ENDS_MS: [Option<u64>; 3] = [None, Some(5_000), Some(15_000)];
 
 fn tables(catalog: &mut Catalog) {
@@ -40,7 +39,7 @@ fn tables(catalog: &mut Catalog) {
     }
 }
 
-/// Three nodes with the upkeep of production.
+/// Starts a three-node cluster with production repair settings.
 pub(super) fn world() -> World {
     let settings =
         Settings { mixes_releases: false, upkeep: Upkeep::default(), ..Settings::quiet(3) };
@@ -51,7 +50,7 @@ pub(super) fn world() -> World {
     world
 }
 
-/// Writes an item without waiting for an answer.
+/// Writes an item with an optional TTL, without waiting for the response.
 pub(super) fn put(
     world: &mut World,
     node: usize,
@@ -72,7 +71,7 @@ pub(super) fn put(
     });
 }
 
-/// Whether a GET finds the item.
+/// Returns true if a GET finds the item.
 fn is_there(world: &mut World, (table, key): (&str, &str)) -> bool {
     let id = world.ask(1, table, key.as_bytes(), |request| ItemRequest {
         ask: Ask::Get { raw: false },
@@ -83,7 +82,7 @@ fn is_there(world: &mut World, (table, key): (&str, &str)) -> bool {
     !matches!(told, Response::Absent { .. })
 }
 
-/// A reader of a table's changes, with the last state that it got of each item: there or gone.
+/// A change feed reader that records, per item, whether it exists and when that was reported.
 struct Reader {
     table: &'static str,
     cursor: Option<Cursor>,
@@ -117,7 +116,8 @@ impl Reader {
     }
 }
 
-/// Items about which a reader is wrong a minute after their ends, compared with a GET.
+/// Writes siblings with every pair of TTLs. Returns the items for which the change feed disagrees
+/// with a GET, before expiry or a minute after.
 #[cfg(test)]
 pub(in super::super) fn unheard() -> Vec<String> {
     let mut world = world();
@@ -127,7 +127,7 @@ pub(in super::super) fn unheard() -> Vec<String> {
     for (number, (older, newer)) in pairs.enumerate() {
         for (table, _) in FOLDED_BY {
             let key = number.to_string();
-            // Neither write has seen the other.
+            // Write concurrently through two nodes to create siblings.
             put(&mut world, 0, (table, &key), older);
             put(&mut world, 1, (table, &key), newer);
             items.push((table, key));
@@ -152,7 +152,8 @@ pub(in super::super) fn unheard() -> Vec<String> {
     wrong
 }
 
-/// Sessions end one after the other, without a pause in which the node could gather them.
+/// Items expire continuously, so there is no idle period in which a node could flush a batch of
+/// expirations.
 #[test]
 fn ends_that_come_one_by_one_are_heard_of_in_time() {
     const EVERY_MS: u64 = 400;

@@ -1,9 +1,9 @@
-//! Tests that a reader of changes does not wait for an owner that hangs.
+//! Tests that a change feed fails over when its primary hangs.
 
 use super::ends::{put, world};
 use super::*;
 
-/// How long the answer may take while the owner that the reader follows hangs.
+/// Time allowed for a response while the primary being read is hung.
 const GOES_ON_WITHIN_MS: u64 = 2_000;
 
 fn read(world: &mut World, node: usize, begin: Begin, within_ms: u64) -> Changes {
@@ -29,7 +29,7 @@ fn a_reader_whose_owner_hangs_goes_on_at_another_one() {
     };
     let begun = read(&mut world, 1, Begin::Now, 10_000);
     assert!(followed(&begun, world.node_id(1)), "a node reads its own log");
-    // The owners compare their trees, so that another one knows where to go on.
+    // Run anti-entropy, so that another primary can translate the cursor to its own log.
     world.run(3 * world.settings.upkeep.exchange_interval_ms);
     world.pause(1);
     put(&mut world, 0, ("raw", "new"), None);

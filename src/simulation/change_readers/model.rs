@@ -1,20 +1,21 @@
-//! Checks every order in which one item can be written, deleted and forgotten, while its owners
-//! change and a reader of changes sleeps.
+//! Model-checks the change feed: explores every interleaving of writes, deletes and tombstone GC of
+//! one item, while its primaries change and a reader is idle.
 //!
-//! Three real stores (`MemoryStore`) hold the writes and their logs; the protocol's own rules
-//! decide where a reader may go on ([`Seen`], `exchange::agreed`). A node joins empty or with what
-//! it still has, leaves, or loses its disk; owners find out that they are alike in three steps,
-//! between which anything may happen; time passes in steps of half the time for which changes are
-//! kept.
+//! Three real `MemoryStore`s hold the item and the change logs. The protocol's own rules
+//! ([`CatchUpPoint`] and the anti-entropy sync points) decide where a reader may resume. A node can
+//! join with or without old data, leave, or lose its disk. An anti-entropy comparison takes three
+//! steps, which interleave with all other actions. Time advances in steps of about half the change
+//! retention period.
 //!
-//! What must hold, in every state in which the owners are alike: a reader that goes on at any of
-//! them gets the item's present state, or hears that it is too late; and a reader that was away for
-//! less time than changes are kept can go on at the node that it follows, if that is still an owner
-//! and has its disk.
+//! Invariants:
+//! - When the primaries are in sync, a reader that resumes on any of them gets the item's current
+//!   state or a "cursor too old" error.
+//! - A reader that was idle for less than the retention period can resume on the same node, if that
+//!   node is still a primary and has kept its disk.
 //!
-//! Owners hear of writes within one step of time, and no message is older. Not covered are several
-//! partitions or items, siblings, several files, and owners that are asked for more than they may
-//! return at once (the simulator's reader covers that).
+//! The model assumes that writes reach all primaries within one time step and that no message is
+//! older. It does not cover multiple partitions, items or files, siblings, or pagination. The
+//! simulated consumer covers those.
 
 mod node;
 
@@ -30,34 +31,33 @@ use crate::protocol::id::NodeId;
 use crate::protocol::siblings::{SiblingSet, StateHash, Version};
 
 const NODES: usize = 3;
-/// The length of one step of time, in microseconds: a sleep of two steps is too long for a reader.
+/// Length of one time step in microseconds. Two steps exceed the change retention period.
 const MOMENT_US: u64 = (KEPT_MS / 2 + LATE_MS) * 1_000;
-/// When the model begins, in microseconds since the Unix epoch.
+/// Start time of the model, in microseconds since the Unix epoch.
 const BEGIN_US: u64 = 100 * MOMENT_US;
 
-/// A rule that is left out on purpose.
+/// A planted bug that disables one change feed rule.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Broken {
     Nothing,
-    /// Deletions are forgotten as early as in tables that keep no changes.
+    /// Tombstones are collected without waiting for the change retention period.
     ForgottenAsEver,
-    /// A log that began with transferred items counts as complete for every reader.
+    /// A change log that started from transferred items is treated as complete for every reader.
     YoungLogTrusted,
-    /// A reader that slept too long goes on, although the owners have changed.
+    /// An expired cursor is accepted even though the primaries have changed.
     LayoutIgnored,
-    /// A node notes the place of its own log when the answer arrives, instead of the place when it
-    /// asked.
+    /// The anti-entropy initiator records its log position at the time of the response instead of
+    /// the request.
     NotedLate,
 }
 
-/// A comparison of two owners.
+/// An anti-entropy comparison in progress between two primaries.
 #[derive(Clone, PartialEq, Hash, Debug)]
 struct Comparison {
     from: usize,
     to: usize,
     state: StateHash,
-    /// The place in the log of the node that asked, at that time, and in the other's, once it has
-    /// answered.
+    /// Log id and sequence number of the initiator when it sent the request.
     asked: (u64, u64),
     answered: Option<(u64, u64)>,
 }
@@ -68,7 +68,7 @@ struct Reader {
     log: u64,
     after: u64,
     seen: (u64, u64),
-    /// The last state of the item that the reader got.
+    /// Hash of the latest item state that the reader received, or `None` if the item was absent.
     copy: Option<StateHash>,
 }
 
@@ -76,14 +76,14 @@ struct Reader {
 struct State {
     nodes: Vec<Node>,
     comparison: Option<Comparison>,
-    /// None once the reader has heard that it is too late.
+    /// `None` once the reader's cursor has been rejected as too old.
     reader: Option<Reader>,
-    /// How many of [`writes`] were made, and when the last one was.
+    /// Number of the model's writes performed so far.
     written: usize,
     written_us: u64,
     now_us: u64,
     layout: u64,
-    /// How often owners may still change, and be compared.
+    /// Remaining budget of membership changes.
     moves: u32,
     comparisons: u32,
 }
@@ -91,15 +91,16 @@ struct State {
 #[derive(Clone, PartialEq, Debug)]
 enum Action {
     Write(usize),
-    /// One node gets what another one has, as by replication, exchange, refill or strays.
+    /// Copies the item from one node to another, as replication, anti-entropy, a rebuild or a
+    /// handoff would.
     Give(usize, usize),
     Join(usize),
     Filled(usize),
     Leave(usize),
     LoseDisk(usize),
-    /// A node that is no owner drops what all owners have.
+    /// A non-primary deletes its row once all primaries have it.
     Sweep(usize),
-    /// All nodes forget the deletion.
+    /// All primaries purge the tombstone.
     Reap,
     Compare(usize, usize),
     Answer,
@@ -110,7 +111,7 @@ enum Action {
 
 #[derive(Clone, Debug)]
 struct Model {
-    /// For each write, whether it deletes.
+    /// The writes to perform: `true` for a delete, `false` for a put.
     writes: &'static [bool],
     moves: u32,
     comparisons: u32,
@@ -119,7 +120,7 @@ struct Model {
 }
 
 impl Model {
-    /// The item after this many writes, each of which had seen all earlier ones.
+    /// Returns the item's state after the given number of sequential writes.
     fn item(&self, written: usize) -> SiblingSet {
         let mut set = SiblingSet::new();
         for (place, deletes) in self.writes[..written].iter().enumerate() {
@@ -139,7 +140,8 @@ impl Model {
         self.broken == broken
     }
 
-    /// The reader's state after it went on at this owner; none if it is too late.
+    /// Polls the change feed on `node` and returns the new reader state, or `None` if the cursor is
+    /// too old.
     fn read(&self, state: &State, reader: &Reader, node: usize) -> Option<Reader> {
         let now = Seen { at_us: state.now_us, layout: state.layout };
         let seen = Seen { at_us: reader.seen.0, layout: reader.seen.1 };
@@ -166,7 +168,7 @@ impl Model {
         Some(reader)
     }
 
-    /// Whether all nodes that have the item hold the same as the owners.
+    /// Returns true if all primaries, and all other nodes that have the item, hold the same state.
     fn are_alike(&self, state: &State) -> bool {
         let owners = state.owners();
         let mut owners = owners.map(|node| state.nodes[node].stored.state());
@@ -177,7 +179,7 @@ impl Model {
         }
     }
 
-    /// Whether the deletion may be forgotten; see `repair/reaper.rs`.
+    /// Returns true if the conditions for tombstone GC are met.
     fn may_reap(&self, state: &State) -> bool {
         let old_us = match self.is(Broken::ForgottenAsEver) {
             true => 0,
@@ -202,7 +204,8 @@ impl State {
         owners.map(|(node, _)| node)
     }
 
-    /// Whether the other owners together hold everything that any node has.
+    /// Returns true if the other primaries together have every write, so that losing `node` loses
+    /// no data.
     fn can_do_without(&self, node: usize) -> bool {
         let sets = |nodes: &mut dyn Iterator<Item = usize>| {
             let mut joined = SiblingSet::new();
@@ -420,14 +423,15 @@ const TOLD: &str = "a reader who reads on has the item as it is";
 const GOES_ON: &str = "a reader who was not away for long goes on";
 const ELSEWHERE: &str = "a reader goes on at another owner";
 
-/// A deletion that is forgotten, and an owner that joins or leaves.
+/// Covers tombstone GC with one membership change.
 const DELETED: Model =
     Model { writes: &[false, true], moves: 1, comparisons: 1, moments: 2, broken: Broken::Nothing };
 
-/// Owners that join and leave, so that readers have only transferred items to go on from.
+/// Covers two membership changes, so that a reader must resume on a node that has only transferred
+/// items.
 const MOVED: Model = Model { moves: 2, comparisons: 0, ..DELETED };
 
-/// Writes between comparisons.
+/// Covers writes interleaved with anti-entropy comparisons.
 const COMPARED: Model = Model {
     writes: &[false, true, false],
     moves: 0,

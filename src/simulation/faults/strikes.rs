@@ -1,7 +1,7 @@
-//! How each kind of fault begins.
+//! Injects each kind of fault.
 //!
-//! Promises: a kind that cannot strike now, for example because its node is down, changes nothing
-//! but the dice.
+//! A fault that is not applicable, for example because its node is down, only advances the random
+//! number generator.
 
 use super::super::World;
 use super::super::disk::Durability;
@@ -9,20 +9,21 @@ use super::super::guests::Modules;
 use super::super::play::Doom;
 use super::{Cure, FaultKind, Nemesis};
 
-/// How many times slower a slow node is.
+/// Latency multiplier of a slow node or disk.
 const SLOWNESS: u64 = 20;
-/// How long the original of a copied disk is paused: some seconds longer than detectors wait.
+/// How long a node is paused when its clone starts: several seconds longer than the failure
+/// detector's timeout.
 const TAKEN_FOR_DEAD_MS: u64 = 15_000;
-/// A crash comes within this many events of its node.
+/// A scheduled crash happens within this many of the node's events.
 const CRASH_WITHIN_EVENTS: u64 = 100;
-/// No node leaves or is removed if only this many members are left, so that every table keeps its
-/// three owners.
+/// Nodes leave or are removed only above this cluster size, so that every partition keeps three
+/// primaries.
 const MEMBERS_LEFT: usize = 3;
-/// How old a snapshot is when it is restored, in rounds of gossip: by then the other members have
-/// heard more heartbeats than the snapshot reserves.
+/// Minimum age of a disk snapshot when it is restored, in gossip rounds. By then, peers have seen
+/// heartbeats beyond the snapshot's lease and can detect the rollback.
 const SNAPSHOT_ROUNDS: u64 = 15;
 
-/// Whether a node runs, and no crash awaits it.
+/// Returns true if the node is running and has no scheduled crash.
 fn is_well(world: &World, node: usize) -> bool {
     world.is_up(node) && world.nodes[node].doomed.is_none()
 }
@@ -35,7 +36,7 @@ fn cut(world: &mut World, links: Vec<(usize, usize)>) -> Cure {
 }
 
 impl Nemesis {
-    /// Causes a fault of this kind, at a random node.
+    /// Injects a fault of the given kind at a random node and schedules its heal action.
     pub(super) fn strike(&mut self, world: &mut World, kind: FaultKind) {
         let node = self.node(world);
         let cure = match kind {
@@ -67,7 +68,7 @@ impl Nemesis {
             | FaultKind::Join
             | FaultKind::Leave
             | FaultKind::Remove => self.strike_members(world, kind, node),
-            // Clocks drift from the beginning.
+            // Clock drift is set up once, at the start of the run.
             FaultKind::ClockDrift => None,
         };
         let Some(cure) = cure else { return };
@@ -134,7 +135,7 @@ impl Nemesis {
             }
             FaultKind::TornWrites if is_well => {
                 let after_events = 1 + self.below(CRASH_WITHIN_EVENTS);
-                // A slow disk lets writes pile up, so that there is something to tear.
+                // Slow down the disk so that writes are queued when the crash happens.
                 world.nodes[node].disk.slowness = SLOWNESS;
                 world.nodes[node].doomed = Some(Doom { after_events, silent: true, torn: true });
                 Cure::Start(node)
@@ -190,14 +191,14 @@ impl Nemesis {
                 world.wipe(node);
                 self.destroyed = true;
                 world.tell(None, || format!("the disk of n{node} is wiped"));
-                // The node gets a new disk once there is no other fault, so that every other owner
-                // fills it.
+                // The node restarts only when no other fault is active, so that it can be rebuilt
+                // from all other primaries.
                 self.count(kind);
                 return None;
             }
             FaultKind::OldCopy if is_well => {
                 let choice = self.below(8) as usize;
-                // Sometimes this copies a disk, sometimes it restores a copy.
+                // Either save a disk image or roll back to an earlier one.
                 if choice < 2 || !world.nodes[node].disk.can_restore() {
                     world.nodes[node].disk.back_up();
                     return None;
@@ -224,11 +225,13 @@ impl Nemesis {
         Some(cure)
     }
 
-    /// Takes a snapshot of a running disk, or restores the one that was taken once it is old enough.
+    /// Takes a disk snapshot of a running node, or rolls back to the pending snapshot if it is old
+    /// enough.
     fn strike_snapshot(&mut self, world: &mut World, node: usize) -> Option<Cure> {
         let taken = self.snapshot.take().filter(|(of, ..)| world.is_up(*of));
         let Some((of, ripe_ms, copy)) = taken else {
-            // Some snapshots are older than deletions that were forgotten since.
+            // Vary the age, so that some snapshots predate tombstones that have since been
+            // collected.
             let age_ms = SNAPSHOT_ROUNDS * world.settings.gossip_interval_ms;
             let ripe_ms = world.now_ms + age_ms * (1 + self.below(5));
             let copy = world.nodes[node].disk.store.snapshot();
@@ -253,7 +256,8 @@ impl Nemesis {
                 self.destroyed = true;
                 self.count(kind);
                 if self.below(2) == 0 && world.nodes[node].paused.is_none() {
-                    // The original counts as dead then, so that its copy is admitted.
+                    // Pause the original until it is considered dead, so that its clone is
+                    // admitted.
                     world.pause(node);
                     self.ends_in(world, TAKEN_FOR_DEAD_MS, Cure::Resume(node));
                 }
@@ -297,10 +301,10 @@ impl Nemesis {
         None
     }
 
-    /// The links that a partition cuts.
+    /// Returns the directed links to cut for a random network partition.
     fn partition(&mut self, nodes: usize) -> Vec<(usize, usize)> {
         let side: Vec<bool> = (0..nodes).map(|_| self.below(2) == 0).collect();
-        // One node may reach both sides, and the cut may be one way.
+        // The partition may have a bridge node that reaches both sides, and may be asymmetric.
         let bridge = self.below(2 * nodes as u64) as usize;
         let one_way = self.below(4) == 0;
         let mut links = Vec::new();
@@ -315,7 +319,8 @@ impl Nemesis {
         links
     }
 
-    /// Clogs the links of some nodes one after the other, and frees them in another order.
+    /// Stalls random links of a random subset of nodes and releases them in random order
+    /// (FoundationDB's swizzle-clogging).
     fn swizzle(&mut self, world: &mut World) {
         for node in 0..world.len() {
             if self.below(3) > 0 {

@@ -1,4 +1,4 @@
-//! A list for which only one owner has what it has to show.
+//! Scan scenario in which only one primary has the latest write.
 
 use bytes::Bytes;
 
@@ -10,9 +10,9 @@ use crate::protocol::id::{ItemKey, Partition, Position};
 use crate::protocol::message::{Ask, ItemRequest, Response};
 use crate::protocol::scan::KeyRange;
 
-/// Whether a list shows a write that only one of two owners has, and that lies behind the other
-/// owner's answer: that answer ends earlier, because this owner missed the deletions of other
-/// items.
+/// Returns true if a quorum scan includes a write that only one of the two queried primaries has.
+/// That primary missed the deletion of other items, so the two replicas' pages end at different
+/// keys and the write lies beyond the shorter one.
 pub fn shows_what_one_owner_alone_has() -> bool {
     const KEYS: usize = 10;
     let settings = Settings { partitions: 2, mixes_releases: false, ..Settings::quiet(3) };

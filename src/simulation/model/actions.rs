@@ -1,8 +1,8 @@
-//! The possible actions in a state, and their results.
+//! The model's transition function: the enabled actions of a state and their effects.
 //!
-//! Promises: an action changes nodes only through their stores and the write machines; where a rule
-//! of the protocol is left out on purpose, the code names the [`Broken`] variant. An action that
-//! would put more into the network than the bounds allow does not happen.
+//! Actions change nodes only through the real stores and write state machines. Each deliberate
+//! deviation from the protocol is guarded by a [`ModelBug`] variant. An action that would exceed
+//! the bound on in-flight messages is disabled.
 
 use std::sync::OnceLock;
 
@@ -16,7 +16,7 @@ use crate::protocol::replica::Mutation;
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
 impl Model {
-    /// Everything that may happen next.
+    /// Appends all actions that are enabled in `state`.
     pub(super) fn possible(&self, state: &State, actions: &mut Vec<Action>) {
         self.of_clients(state, actions);
         actions.extend((0..state.folds.len()).map(Action::FinishFold));
@@ -72,7 +72,7 @@ impl Model {
         }
         for &at in self.bounds.coordinators {
             for &down in self.bounds.down.iter().filter(|down| !down.contains(&at)) {
-                // The node that is no owner coordinates only when an owner seems down.
+                // The fallback node coordinates only if it considers a primary down.
                 if at == FALLBACK && down.is_empty() {
                     continue;
                 }
@@ -141,7 +141,8 @@ impl Model {
         }
     }
 
-    /// The state after the action; none if nothing would change, or the bounds would be exceeded.
+    /// Returns the successor state, or `None` if the action is not applicable or exceeds the
+    /// bounds.
     pub(super) fn take(&self, last: &State, action: Action) -> Option<State> {
         let mut state = last.clone();
         state.verdict = OnceLock::new();
@@ -208,7 +209,6 @@ impl Model {
         (in_flight <= self.bounds.in_flight).then_some(state)
     }
 
-    // The network.
 
     fn deliver(&self, state: &mut State, message: Message, acked: bool) {
         match message {
@@ -246,7 +246,8 @@ impl Model {
         }
     }
 
-    /// The set as the receiver interprets it.
+    /// Returns the delta unchanged, or with a widened causal context if the `SyncDropsUnseen` bug
+    /// is planted.
     fn received(&self, state: &State, to: usize, set: &SiblingSet) -> SiblingSet {
         let held = state.nodes[to].set();
         let (mut siblings, one) = (set.siblings(), set.len() == 1);
@@ -267,7 +268,7 @@ impl Model {
             return;
         };
         let Some(row) = hint.row else {
-            // The item is gone, so the hint has no purpose any more.
+            // The row no longer exists, so the hint is obsolete.
             let gone = vec![(hint.id, PARTITION, key(), None)];
             state.nodes[from].ask(StoreRequest::DropHints { hints: gone });
             return;
@@ -279,7 +280,8 @@ impl Model {
         }
     }
 
-    /// The hint that `at` held for `target` was delivered with this state.
+    /// Deletes a node's hint for `target` after the state `delivered` was handed off. The fallback
+    /// node also deletes its row if it is unchanged.
     fn drop_hint(
         &self,
         state: &mut State,
@@ -299,14 +301,13 @@ impl Model {
         node.ask(StoreRequest::DropHints { hints });
     }
 
-    // Crashes.
 
     fn crash(&self, state: &mut State, kind: Crash, at: usize) {
         state.crashes_left -= 1;
         state.crashed = true;
         state.puts.retain(|slot| slot.at != at);
         state.folds.retain(|fold| fold.at != at);
-        // A node that starts again does not know its earlier requests.
+        // A restarted node ignores acknowledgements of hints that it sent before the crash.
         state
             .network
             .retain(|message| !matches!(message, Message::HintAck { to, .. } if *to == at));
@@ -347,12 +348,12 @@ fn is_hint_sent(state: &State, from: usize, to: usize) -> bool {
 }
 
 impl State {
-    /// The place of the write's machine, if it still has something to do.
+    /// Returns the index of the write's replication state machine, or `None` if it has finished.
     pub(super) fn slot(&self, write: usize) -> Option<usize> {
         self.puts.iter().position(|slot| slot.write == write)
     }
 
-    /// Sends everything that a node holds.
+    /// Sends a node's full state for the item to another node.
     fn send_state(&mut self, from: usize, to: usize, because: Because) {
         self.network.push(Message::Store {
             from,

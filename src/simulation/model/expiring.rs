@@ -1,17 +1,16 @@
-//! An item expires, and is removed: nodes agree on that at one moment, while writes and folds go
-//! on.
+//! Models TTL expiry, interleaved with writes and merges.
 //!
-//! If an owner holds the same state as another one, all of the state's versions may count as ended,
-//! because two of three are a majority. The owner then sends what is left, a context without
-//! versions, to all owners, including itself. The model has no time, so anything may end at any
-//! moment.
+//! If two of the three primaries hold the same state, they can atomically agree that all its
+//! versions have expired. One of them then sends the remaining causal context to all primaries,
+//! including itself. The model has no clock, so any version can expire at any step.
 
 use super::node::{PRIMARIES, Packet};
 use super::state::{Because, Message, State};
 use super::{Broken, Model};
 
 impl Model {
-    /// Whether a majority may agree that what this owner holds has ended.
+    /// Returns true if a majority of primaries hold this node's state and so could agree that it
+    /// has expired.
     pub(super) fn may_end(&self, state: &State, at: usize) -> bool {
         let held = &state.nodes[at].held;
         let is_same = |other: &usize| state.nodes[*other].held.hash == held.hash;
@@ -20,7 +19,7 @@ impl Model {
             && (0..PRIMARIES).filter(is_same).count() > PRIMARIES / 2
     }
 
-    /// Has all owners forget the versions that this one holds.
+    /// Marks this node's versions as expired and sends their removal to all primaries.
     pub(super) fn end(&self, state: &mut State, at: usize) {
         state.ends_left -= 1;
         let node = &state.nodes[at];

@@ -1,13 +1,12 @@
-//! The true history of a run, which no node knows: every write with the exact set of writes that it
-//! supersedes.
+//! Ghost state: the true history of a run, with the exact set of writes that each write supersedes.
 //!
-//! Nothing here uses contexts, so it can check the causality that nodes and clients carry.
-//! Promises: [`Ghost::is_safe`] follows chains of superseding writes to their end, so a write
-//! counts as superseded only if what superseded it survived in its turn.
+//! It does not use causal contexts, so it can serve as an oracle for them.
+//! [`GhostHistory::is_preserved`] is transitive: a write counts as safely superseded only if its
+//! successor is itself preserved.
 
 use crate::protocol::dot::Dot;
 
-/// A set of writes, by their places in [`Ghost::writes`].
+/// A bit set of indices into [`GhostHistory::writes`].
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default, PartialOrd, Ord)]
 pub struct Known(pub u32);
 
@@ -35,31 +34,31 @@ impl std::fmt::Debug for Known {
     }
 }
 
-/// One write that a node stored.
+/// The true record of one stored write.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Written {
     pub dot: Dot,
-    /// The writes that its client, or the fold that made it, had seen.
+    /// Writes that the client, or the merge that produced this write, had observed.
     pub covers: Known,
     pub deletes: bool,
-    /// Whether a client got the answer that it is stored.
+    /// Whether the write was acknowledged to the client.
     pub acked: bool,
-    /// Whether the vote decided that its replicas may forget it.
+    /// Whether a tombstone GC vote allowed replicas to purge this delete.
     pub reaped: bool,
-    /// Whether a majority agreed that it has ended.
+    /// Whether a majority agreed that the write has expired.
     pub ended: bool,
 }
 
-/// All writes, in the order in which they were minted.
+/// All writes of a run, in order of creation.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Ghost {
     pub writes: Vec<Written>,
-    /// Whether two writes got one dot.
+    /// Whether two writes were assigned the same dot.
     pub minted_twice: bool,
 }
 
 impl Ghost {
-    /// Notes a stored write, and returns its place.
+    /// Records a stored write and returns its index.
     pub fn note(&mut self, dot: Dot, covers: Known, deletes: bool) -> usize {
         self.minted_twice |= self.writes.iter().any(|write| write.dot == dot);
         self.writes.push(Written {
@@ -73,8 +72,8 @@ impl Ghost {
         self.writes.len() - 1
     }
 
-    /// Whether a write lives (`lives` says so for each), was reaped, has ended, or was superseded
-    /// by a write that is safe itself.
+    /// Returns true if a write is live, garbage-collected, expired, or superseded by a write that
+    /// is itself preserved.
     pub fn is_safe(&self, write: usize, lives: &[bool]) -> bool {
         let it = &self.writes[write];
         it.reaped
@@ -84,7 +83,7 @@ impl Ghost {
                 .any(|later| self.writes[later].covers.has(write) && self.is_safe(later, lives))
     }
 
-    /// Whether an acknowledged or reaped write superseded this one.
+    /// Returns true if an acknowledged or garbage-collected write supersedes this one.
     pub fn is_over(&self, write: usize) -> bool {
         self.writes.iter().any(|later| later.covers.has(write) && (later.acked || later.reaped))
     }

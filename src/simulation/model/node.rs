@@ -1,8 +1,7 @@
-//! One node of the model: a real store in memory, frozen between two steps.
+//! A node of the model: an immutable snapshot of a real in-memory store.
 //!
-//! Promises: every change goes through [`MemoryStore`], so rows are made by `replica::apply`, and
-//! hints are noted and dropped by the same code that the simulator's nodes run; two nodes that
-//! store the same have the same mark.
+//! Every change goes through [`MemoryStore`], so rows and hints are handled by the same code as in
+//! the simulator. Nodes with equal contents have equal fingerprints.
 
 use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -16,31 +15,31 @@ use crate::protocol::replica::{Minting, Mutation, Outcome, Row, SiblingLimits};
 use crate::protocol::siblings::{SiblingSet, StateHash};
 use crate::store::memory::{MemoryStore, Snapshot};
 
-/// The partition of the one item.
+/// Partition of the model's only item.
 pub const PARTITION: Partition = Partition(0);
-/// How many nodes there are: three owners and one that can stand in.
+/// Number of nodes: three primaries and one fallback.
 pub const NODES: usize = 4;
-/// How many of them are owners.
+/// Number of primaries, which have the lowest node indices.
 pub const PRIMARIES: usize = 3;
-/// The node that is no owner.
+/// Index of the fallback node.
 pub const FALLBACK: usize = 3;
 
-/// The one item.
+/// Returns the key of the model's only item.
 pub fn key() -> ItemKey {
     ItemKey::new(TableId(1), b"k", None)
 }
 
-/// The id of a node in the protocol.
+/// Converts a node index to its protocol id.
 pub fn id(node: usize) -> NodeId {
     NodeId(node as u64 + 1)
 }
 
-/// The node with this id.
+/// Converts a protocol id to its node index.
 pub fn index(id: NodeId) -> usize {
     id.0 as usize - 1
 }
 
-/// A state or delta, with its hash: states of the model share it.
+/// A full state or delta with its precomputed hash, shared between model states.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Packet {
     pub set: SiblingSet,
@@ -54,12 +53,12 @@ impl Packet {
     }
 }
 
-/// What a node stores: the store's own snapshot, and its visible content.
+/// A store snapshot, with the item's row and hints extracted from it.
 #[derive(PartialEq, Eq, Debug)]
 pub struct Content {
     stored: Snapshot,
     pub row: Option<Row>,
-    /// The replicated state, empty where there is no row.
+    /// The item's sibling set. Empty if the node has no row.
     pub held: Arc<Packet>,
     pub hints: BTreeSet<NodeId>,
     mark: u64,
@@ -98,15 +97,15 @@ fn oldest_hint(store: &MemoryStore, target: NodeId) -> Option<Hint> {
     }
 }
 
-/// A node, and what its true history says about it.
+/// A node's store contents and ghost state.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Node {
     content: Arc<Content>,
-    /// The writes of which the node heard since its row was last empty.
+    /// Writes that the node has received since it last had no row.
     pub known: Known,
     pub incarnation: u64,
-    /// How many new epochs were drawn here. Random numbers never repeat, so neither a wipe nor a
-    /// restore resets this.
+    /// Number of dot epochs that the node has generated. Real epochs are random and never repeat,
+    /// so a wipe or restore does not reset this.
     pub draws: u64,
 }
 
@@ -125,7 +124,7 @@ impl Hash for Node {
 }
 
 impl Node {
-    /// A node with an empty store.
+    /// Creates a node with an empty store.
     pub fn new() -> Self {
         Node {
             content: Content::of(&MemoryStore::new(1)),
@@ -135,12 +134,12 @@ impl Node {
         }
     }
 
-    /// Loses everything but the number of draws.
+    /// Erases the store, keeping the epoch counter.
     pub fn wipe(&mut self) {
         self.take(&MemoryStore::new(self.incarnation));
     }
 
-    /// Replaces what is stored with an old copy.
+    /// Replaces the store's contents with a backup.
     pub fn restore(&mut self, backup: &Node) {
         self.content = backup.content.clone();
         self.known = backup.known;
@@ -159,7 +158,7 @@ impl Node {
         }
     }
 
-    /// Carries out a request of the store.
+    /// Executes a store request and captures the resulting contents.
     pub fn ask(&mut self, request: StoreRequest) -> StoreReply {
         let store = self.store();
         let reply = ask_now(&store, request).expect("memory does not fail");
@@ -167,7 +166,7 @@ impl Node {
         reply
     }
 
-    /// Changes the row, and notes hints with the change.
+    /// Applies a mutation to the row and stores the given hints atomically with it.
     pub fn update(&mut self, mutation: Mutation, hints: Vec<NodeId>) -> Outcome {
         let request = StoreRequest::Update { partition: PARTITION, key: key(), mutation, hints };
         match self.ask(request) {
@@ -176,13 +175,14 @@ impl Node {
         }
     }
 
-    /// The oldest hint for the node, with the item's present row.
+    /// Returns the oldest hint for `target` together with the current row, or `None` if there is no
+    /// hint.
     pub fn hint_for(&self, target: NodeId) -> Option<Hint> {
         oldest_hint(&self.store(), target)
     }
 
-    /// Forgets the row if it still has this state: compare-and-delete, which the store offers for
-    /// the row of a stand-in whose last hint was delivered.
+    /// Deletes the row if its hash is still `expected`. Uses a dummy hint to trigger the
+    /// compare-and-delete that a fallback node performs after handoff.
     pub fn drop_row(&mut self, expected: StateHash) {
         let request = StoreRequest::AddHints {
             partition: PARTITION,
@@ -193,29 +193,29 @@ impl Node {
         let hint = self.hint_for(NodeId::NOBODY).expect("it was just noted");
         let place = (hint.id, PARTITION, key(), Some(expected));
         self.ask(StoreRequest::DropHints { hints: vec![place] });
-        // If the state had changed, the helper hint is still there.
+        // If the hash did not match, the dummy hint still has to be removed.
         let place = (hint.id, PARTITION, key(), None);
         self.ask(StoreRequest::DropHints { hints: vec![place] });
     }
 
-    /// The replicated state.
+    /// Returns the item's sibling set on this node.
     pub fn set(&self) -> &SiblingSet {
         &self.held.set
     }
 
-    /// What the node needs to mint at this moment.
+    /// Returns the parameters that the node needs to create a new dot.
     pub fn minting(&self, node: usize, fresh_epoch: u64) -> Minting {
         Minting {
             node: id(node),
             incarnation: self.incarnation,
-            // The clock stands still, because no decision may depend on it.
+            // Use a constant time, because correctness must not depend on the clock.
             now_us: 1_000,
             fresh_epoch: crate::protocol::dot::Epoch(fresh_epoch),
         }
     }
 }
 
-/// No limits, except the number of siblings above which a table folds.
+/// Returns sibling limits that are unbounded except for the merge threshold.
 pub fn limits(fold_above: Option<usize>) -> SiblingLimits {
     SiblingLimits { fold_above, max_siblings: usize::MAX, max_actors: usize::MAX }
 }

@@ -1,20 +1,20 @@
-//! Reaping, as the protocol page describes it, in single steps.
+//! Models the tombstone GC protocol step by step.
 //!
-//! 1. **Begin.** An owner that holds only tombstones older than `reap_after` proposes to forget
+//! 1. **Propose.** A primary that holds only tombstones older than `reap_after` proposes to purge
 //!    that state.
-//! 2. **First round.** Every member says that it has no write of the item under way.
-//! 3. **Second round**, when all have: every owner says that it holds exactly this state, and every
-//!    member that it holds no hint for the item, and no copy that no owner should have.
-//! 4. **Agree.** When all have said so, and no message is left whose sender had not heard of the
-//!    tombstone yet, each owner gets the order.
-//! 5. **Drop.** Each forgets the item if it still has that state.
+//! 2. **First round.** Every member confirms that it has no write of the item in flight.
+//! 3. **Second round.** Every primary confirms that it holds exactly the proposed state. Every
+//!    member confirms that it has no hint and no misplaced row for the item.
+//! 4. **Commit.** Once all have voted and no message from before the tombstone is in flight, each
+//!    primary is sent a purge command.
+//! 5. **Purge.** Each primary deletes the row if it still has the proposed state.
 //!
-//! Nothing else waits meanwhile: writes, hints and crashes go on between any two steps, and an
-//! answer may be out of date when the next one comes.
+//! Nothing is locked: writes, hinted handoff and crashes interleave with these steps, so a vote can
+//! be stale by the time of the next one.
 //!
-//! There are two rounds because a coordinator may hand a write that it still has under way to a
-//! stand-in that has already said that it holds no hint. The wait in step 4 is needed because a
-//! message older than the tombstone would be new to an owner that has forgotten it.
+//! Two rounds are needed because a coordinator could send an in-flight write to a fallback node
+//! that has already reported having no hints. Step 4 waits because a primary that has purged the
+//! tombstone would accept an older message as a new write.
 
 use super::ghost::Known;
 use super::node::{FALLBACK, NODES, PRIMARIES};
@@ -22,20 +22,21 @@ use super::state::{Message, State};
 use super::{Broken, Model};
 use crate::protocol::siblings::StateHash;
 
-/// A proposal that the members are voting on.
+/// A tombstone GC proposal that is being voted on.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Reaping {
     pub expected: StateHash,
-    /// The writes that the state covers.
+    /// Writes that the proposed state covers.
     pub known: Known,
-    /// The order in which the members are asked.
+    /// Order in which the members vote.
     pub order: [usize; NODES],
-    /// How many members said yes, in both rounds.
+    /// Number of yes votes so far, across both rounds.
     pub said: usize,
 }
 
 impl Model {
-    /// Whether the node may propose to reap what it holds.
+    /// Returns true if the node is a primary that holds only tombstones and no other proposal is
+    /// active.
     pub(super) fn may_begin_reap(&self, state: &State, at: usize) -> bool {
         let set = state.nodes[at].set();
         at < PRIMARIES
@@ -45,7 +46,7 @@ impl Model {
             && set.is_absent()
     }
 
-    /// Whether the member that is asked next says yes.
+    /// Returns true if the next member to vote would approve the GC proposal.
     pub(super) fn may_say_yes(&self, state: &State) -> bool {
         let Some(reaping) = &state.reaping else {
             return false;
@@ -70,7 +71,8 @@ impl Model {
         }
     }
 
-    /// Whether the sender of a message knew what the tombstone deletes, but not the tombstone.
+    /// Returns true if the message carries a write that the tombstone deletes, but not the
+    /// tombstone itself.
     pub(super) fn is_late(reaping: &Reaping, message: &Message) -> bool {
         match message {
             Message::Store { carries, .. } => {
@@ -80,7 +82,8 @@ impl Model {
         }
     }
 
-    /// Whether all members said yes, and no old message is under way.
+    /// Returns true if both voting rounds are complete and no message from before the tombstone is
+    /// in flight.
     pub(super) fn may_agree(&self, state: &State) -> bool {
         let Some(reaping) = &state.reaping else {
             return false;
@@ -90,7 +93,7 @@ impl Model {
         reaping.said == 2 * NODES && (!waits || self.is(Broken::ReapAmongLateMessages))
     }
 
-    /// Sends every owner the order.
+    /// Sends the purge command to every primary. Returns `None` if there is no proposal.
     pub(super) fn agree(&self, state: &mut State) -> Option<()> {
         let reaping = state.reaping.take()?;
         for (place, write) in state.ghost.writes.iter_mut().enumerate() {

@@ -1,4 +1,4 @@
-//! A state of the model, and the actions that lead from one state to another.
+//! States, messages and actions of the replication model.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::{Arc, OnceLock};
@@ -15,44 +15,44 @@ use crate::protocol::put::Put;
 use crate::protocol::replica::{Draft, Row, Written};
 use crate::protocol::siblings::StateHash;
 
-/// What a client holds.
+/// A client's causal context and the writes that it has actually observed.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Session {
     pub token: Context,
     pub known: Known,
 }
 
-/// A write that its coordinator brings to the other replicas.
+/// A write that its coordinator is replicating.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Slot {
     pub at: usize,
     pub put: Put,
     pub delta: Arc<Packet>,
-    /// The client's write.
+    /// Index of the client's write in the ghost history.
     pub write: usize,
-    /// The writes that are acknowledged together: the client's, and the fold.
+    /// Writes acknowledged when the quorum is reached: the client's write and any merge result.
     pub acks: Known,
-    /// Everything that the delta covers.
+    /// Writes that the delta's causal context covers.
     pub carries: Known,
     pub hedged: bool,
 }
 
-/// A write that waits for its fold.
+/// A write that is waiting for its siblings to be merged.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Folding {
     pub at: usize,
-    /// The row that is folded.
+    /// The row that the merge is based on.
     pub base: Row,
     pub draft: Draft,
     pub covers: Known,
     pub session: Option<usize>,
     pub put: Put,
     pub hints_here: Vec<NodeId>,
-    /// The row to store, the client's write, and the dot of the fold.
+    /// The row to store, the client's write and the dot of the merge result.
     pub planned: Option<(Row, Written, Dot)>,
 }
 
-/// Why a state or delta is sent.
+/// Reason for sending a state or delta: replication, hinted handoff or anti-entropy.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, PartialOrd, Ord)]
 pub enum Because {
     Write(usize),
@@ -60,7 +60,7 @@ pub enum Because {
     Exchange,
 }
 
-/// The messages in the network.
+/// A message in the model's network.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Message {
     Store {
@@ -71,13 +71,14 @@ pub enum Message {
         hint_for: Option<NodeId>,
         because: Because,
     },
-    /// The target of a hint has stored it.
+    /// Sent by the target of a hinted handoff after it has stored the state.
     HintAck { from: usize, to: usize, hint: HintId, delivered: StateHash },
-    /// All members agreed: forget the item if it still has this state.
+    /// Sent to each primary after a successful GC vote: deletes the row if its hash is still
+    /// `expected`.
     Reap { to: usize, expected: StateHash },
 }
 
-/// The whole state of the model at one moment.
+/// The global state of the replication model.
 #[derive(Clone, Debug)]
 pub struct State {
     pub nodes: [Node; NODES],
@@ -87,7 +88,7 @@ pub struct State {
     pub sessions: Vec<Session>,
     pub ghost: Ghost,
     pub reaping: Option<Reaping>,
-    /// The node whose store was copied, and the copy.
+    /// Index of the node that was backed up, and its state at that time.
     pub backup: Option<(usize, Node)>,
     pub writes_left: u32,
     pub repeats_left: u32,
@@ -97,35 +98,35 @@ pub struct State {
     pub reaps_left: u32,
     pub ends_left: u32,
     pub crashed: bool,
-    /// How many rows were dropped by reaping.
+    /// Number of rows deleted by tombstone GC.
     pub reaped_rows: u32,
-    /// The results of the invariants for this state, once they were computed.
+    /// Lazily computed results of the invariant checks.
     pub verdict: OnceLock<Verdict>,
 }
 
-/// Something that happens next.
+/// A transition of the replication model.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     Read {
         session: usize,
         at: usize,
     },
-    /// With the session's token, or without one.
+    /// A client writes with its session's causal context, or blindly if `session` is `None`.
     Write {
         session: Option<usize>,
         at: usize,
         delete: bool,
         down: &'static [usize],
     },
-    /// The fold is done: it is stored, if the item is still what was folded.
+    /// A merge completes, and its result is stored if the row is unchanged.
     FinishFold(usize),
-    /// The message arrives. `stays` leaves a second copy in the network.
+    /// A message is delivered. If `duplicate` is set, a copy stays in flight.
     Deliver {
         message: usize,
         acked: bool,
         stays: bool,
     },
-    /// The message is lost; if it belongs to a write, the coordinator is told.
+    /// A message is lost. If it replicates a write, the coordinator gets a failure.
     Lose(usize),
     Hedge(usize),
     GiveUp(usize),
@@ -139,20 +140,20 @@ pub enum Action {
     },
     Crash(Crash, usize),
     Copy(usize),
-    /// An owner proposes to reap; the members are asked in this order.
+    /// A primary proposes tombstone GC, with the members voting in `order`.
     BeginReap {
         at: usize,
         order: [usize; NODES],
     },
-    /// The next member says yes.
+    /// The next member votes for the GC proposal.
     AskForReap,
     AgreeOnReap,
-    /// What this owner and another one hold has ended.
+    /// The state that this primary shares with a majority expires.
     End(usize),
 }
 
 impl State {
-    /// Nothing has happened yet.
+    /// Creates the initial state, with empty stores and full action budgets.
     pub fn new(bounds: &Bounds) -> Self {
         State {
             nodes: std::array::from_fn(|_| Node::new()),
@@ -188,8 +189,8 @@ impl PartialEq for State {
     }
 }
 
-// The hash covers what distinguishes states, and no more: the write that a delta carries identifies
-// it, and the order of messages in the network has no meaning.
+// Hash only what distinguishes states: a delta is determined by its write, and the order of
+// in-flight messages is irrelevant.
 impl Hash for State {
     fn hash<H: Hasher>(&self, hasher: &mut H) {
         self.nodes.hash(hasher);
@@ -210,7 +211,8 @@ impl Hash for State {
     }
 }
 
-/// The kind, both ends, the reason, and the writes of which the sender had heard.
+/// Canonical form of a message: kind, sender, receiver, reason, hint target, covered writes and
+/// state hash.
 type Identity = (u8, usize, usize, Option<Because>, Option<NodeId>, Known, StateHash);
 
 impl Message {

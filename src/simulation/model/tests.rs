@@ -1,14 +1,15 @@
-//! The runs of the model: each names its bounds, and each broken rule must be found.
+//! Model-checking runs: the protocol must be safe within each set of bounds, and each planted bug
+//! must be detected.
 //!
-//! A run visits every state within its bounds, however deep, and prints how many there were. Each
-//! broken rule is searched for within bounds in which the whole protocol holds, so only the rule
-//! makes the difference.
+//! A run explores every state within its bounds, at any depth, and prints the state count. Each
+//! planted bug is checked within bounds where the correct protocol passes, so any counterexample is
+//! caused by the bug.
 
 use stateright::{Checker, HasDiscoveries, Model as _};
 
 use super::*;
 
-/// The start of every list of bounds: two writes, and nothing goes wrong.
+/// Defaults for all other bounds: two writes and no faults.
 const SMALL: Bounds = Bounds {
     writes: 2,
     puts: 2,
@@ -34,10 +35,10 @@ const SMALL: Bounds = Bounds {
 
 const ANY_CRASH: &[Crash] = &[Crash::Restart, Crash::Wipe, Crash::Restore];
 
-/// Writes and deletions with and without tokens at two coordinators, in any order.
+/// Writes and deletes, with and without causal contexts, on two coordinators in any order.
 const CONTEXTS: Bounds = Bounds { writes: 3, ..SMALL };
 
-/// Nodes lose their memory, or get an old one back.
+/// A node restarts, loses its disk or is restored from an old copy.
 const EPOCHS: Bounds = Bounds {
     writes: 3,
     sessions: 0,
@@ -47,14 +48,14 @@ const EPOCHS: Bounds = Bounds {
     ..SMALL
 };
 
-/// The same with clients that show what a node forgot.
+/// Crashes, plus clients whose causal contexts contain dots that the crashed node has lost.
 const EPOCHS_AND_CONTEXTS: Bounds = Bounds { puts: 1, crashes: 1, crash_kinds: ANY_CRASH, ..SMALL };
 
-/// Hints are renewed while they are delivered.
+/// A hint is updated while hinted handoff is delivering it.
 const HINTS: Bounds = Bounds { puts: 1, coordinators: &[0, 3], down: &[&[1]], ..SMALL };
 
-/// One write, with slow owners, a stand-in that coordinates, hedges, coordinators that give up, and
-/// a network that loses and repeats messages.
+/// One write with slow primaries, a fallback as coordinator, hedged requests, coordinator timeouts
+/// and an unreliable network.
 const HEDGES: Bounds = Bounds {
     writes: 1,
     sessions: 0,
@@ -68,7 +69,7 @@ const HEDGES: Bounds = Bounds {
     ..SMALL
 };
 
-/// Hints, and a lost disk.
+/// Hinted handoff combined with a restart or a lost disk.
 const HINTS_AND_CRASHES: Bounds = Bounds {
     puts: 1,
     coordinators: &[0],
@@ -78,10 +79,10 @@ const HINTS_AND_CRASHES: Bounds = Bounds {
     ..SMALL
 };
 
-/// Siblings are folded before they are stored.
+/// Siblings are merged before they are stored.
 const FOLDS: Bounds = Bounds { writes: 3, folds: true, ..SMALL };
 
-/// A value, its deletion, a reap, and a new value.
+/// An item is written, deleted, garbage-collected and written again.
 const REAPING: Bounds = Bounds {
     writes: 3,
     puts: 1,
@@ -92,23 +93,23 @@ const REAPING: Bounds = Bounds {
     ..SMALL
 };
 
-/// An owner seems down when the value is written, or when it is deleted.
+/// Tombstone GC where a primary appears down during the write or the delete.
 const REAPING_AND_HINTS: Bounds = Bounds { down: &[&[], &[1]], ..REAPING };
 
-/// A message arrives twice.
+/// Tombstone GC with one duplicated message.
 const REAPING_AND_REPEATS: Bounds = Bounds { writes: 2, repeats: 1, ..REAPING };
 
-/// The value is deleted while it is still on its way.
+/// Tombstone GC where a value is deleted while its replication is still in flight.
 const REAPING_AMID_WRITES: Bounds = Bounds { writes: 2, puts: 2, hedges: true, ..REAPING };
 
-/// A store is restored from a copy.
+/// Tombstone GC where a store is restored from an old copy.
 const REAPING_AND_CRASHES: Bounds =
     Bounds { writes: 2, crashes: 1, crash_kinds: &[Crash::Restore], ..REAPING };
 
-/// An item expires while it is written and folded.
+/// An item expires concurrently with writes and merges.
 const EXPIRING: Bounds = Bounds { in_flight: 5, ends: 1, folds: true, ..SMALL };
 
-/// Visits all states and prints their number.
+/// Explores all states within `bounds`, prints their count and panics if a property is violated.
 fn check(name: &str, bounds: Bounds) {
     let reaps = bounds.reaps > 0;
     let model = Model { bounds, broken: Broken::Nothing };
@@ -213,10 +214,10 @@ fn reaping_and_crashes_hold() {
     check("reaping and crashes", REAPING_AND_CRASHES);
 }
 
-// The longer runs, each complete: `cargo test --release --lib at_length -- --ignored --nocapture`.
-// The full tier leaves them out with `--skip at_length`.
-// Each is a test of its own, because their lengths differ by orders of magnitude. Those that visit
-// some hundred thousand states end within minutes in a debug build, too, and say so.
+// Long exhaustive runs: `cargo test --release --lib at_length -- --ignored --nocapture`. The full
+// tier skips them with `--skip at_length`. They are separate tests because their run times differ
+// by orders of magnitude. Runs of around 100,000 states finish in minutes even in a debug build;
+// each `ignore` reason gives the size.
 
 const BOTH_ORDERS: &[[usize; 4]] = &[[3, 0, 1, 2], [0, 1, 2, 3]];
 

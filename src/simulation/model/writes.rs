@@ -1,5 +1,5 @@
-//! Writes: the coordinator mints and stores them, folds them where there would be too many
-//! siblings, and the real [`Put`] brings them to the other replicas.
+//! Models the write path. The coordinator assigns a dot, merges siblings if there are too many and
+//! stores the result. The real [`QuorumWrite`] state machine then replicates it.
 
 use bytes::Bytes;
 
@@ -15,7 +15,6 @@ use crate::protocol::put::{Put, PutAction};
 use crate::protocol::replica::{Draft, Mutation, Outcome, Written, plan_fold, plan_write};
 use crate::protocol::siblings::SiblingSet;
 
-/// How many acknowledgements a write needs.
 const W: usize = 2;
 
 impl Model {
@@ -41,8 +40,8 @@ impl Model {
         let is_up = |node: NodeId| !down.contains(&index(node));
         let (put, hints_here) = Put::new(&[primaries], fallbacks, W, false, id(at), is_up);
         let minting = state.nodes[at].minting(at, self.fresh_epoch(state, at));
-        // A repeated dot that the node itself could notice is found here: in a debug build, sibling
-        // sets would panic about it.
+        // Detect a locally visible duplicate dot here, because the sibling set would panic on it in
+        // debug builds.
         let first = Dot { actor: Actor { node: id(at), epoch: minting.fresh_epoch }, counter: 1 };
         let remembers = state.nodes[at].row.as_ref().is_some_and(|row| row.minted.is_some());
         let seen = |context: &Context| context.covers(first);
@@ -98,7 +97,7 @@ impl Model {
         node.draws + 1
     }
 
-    /// The delta in the form in which it is sent.
+    /// Returns the delta to replicate, with the gaps in its context filled if that bug is planted.
     fn shipped(&self, client: &Context, written: &Written) -> SiblingSet {
         if !self.is(Broken::VectorCoversCloud) {
             return written.delta.clone();
@@ -116,7 +115,7 @@ impl Model {
         SiblingSet::delta(&wide, dot, version.clone())
     }
 
-    /// The writer's token covers what it had seen and its write.
+    /// Adds the write to its client's causal context.
     fn tell(
         &self,
         state: &mut State,
@@ -206,7 +205,7 @@ impl Model {
                     hint_for,
                     because: Because::Write(write),
                 }),
-                // The write goes with the hint, as in the machine.
+                // Store the write together with the hint, as the real node does.
                 PutAction::HintHere { primary } if !self.is(Broken::HintWithoutWrite) => {
                     let node = &mut state.nodes[slot.at];
                     let sync =
@@ -236,7 +235,7 @@ impl Model {
 }
 
 impl State {
-    /// Counts a draw, if the dot has the newly drawn epoch.
+    /// Advances the node's epoch counter if the write used a new epoch.
     fn drawn(&mut self, at: usize, written: &Written) {
         let node = &mut self.nodes[at];
         node.draws += u64::from(written.dot.actor.epoch.0 == node.draws + 1);

@@ -1,5 +1,4 @@
-//! Tests that a change that an operator was told is done survives the loss of any minority of the
-//! nodes.
+//! Tests that an acknowledged catalog change survives the loss of any minority of nodes.
 
 use std::collections::BTreeSet;
 
@@ -16,14 +15,15 @@ use crate::store::Store;
 mod keys;
 
 const TIMEOUT_MS: u64 = 3_000;
-/// How long anything may take.
+/// Upper bound on the simulated time that a test waits for a condition.
 const PATIENCE_MS: u64 = 60_000;
 
 fn world(seed: u64, nodes: usize, loss: u64) -> World {
     world_of(seed, nodes, loss, true)
 }
 
-/// The same, with or without nodes that speak like 0.1.
+/// Starts a cluster and waits for it to form. With `mixes_releases`, some nodes use the protocol of
+/// release 0.1.
 fn world_of(seed: u64, nodes: usize, loss: u64, mixes_releases: bool) -> World {
     let settings = Settings {
         mixes_releases,
@@ -76,7 +76,8 @@ fn roll_back(name: &str, text: Option<&str>) -> CatalogChange {
 
 type Outcome = Result<Applied, PublishRefused>;
 
-/// The answer to an operator; none when the node ended first.
+/// Publishes a catalog change through a node and waits for the result. Returns `None` if the node
+/// is down before it responds.
 fn outcome(world: &mut World, node: usize, change: &CatalogChange) -> Option<Outcome> {
     let request = world.publish(node, change.clone(), TIMEOUT_MS);
     let is_over =
@@ -92,7 +93,7 @@ fn taken(world: &mut World, node: usize, change: &CatalogChange) {
     }
 }
 
-/// The catalog on a node's disk.
+/// Reads the catalog from a node's disk.
 fn on_disk(world: &World, node: usize) -> Catalog {
     let record = world.nodes[node].disk.store.meta(MEMBERSHIP_RECORD);
     record.expect("memory does not fail").map_or_else(Catalog::default, |bytes| {
@@ -100,8 +101,8 @@ fn on_disk(world: &World, node: usize) -> Catalog {
     })
 }
 
-/// Whether a catalog remembers a change with this result. A later change may have replaced it, but
-/// nothing removes it from the history.
+/// Returns true if a catalog records the change. A module version stays in the history even after a
+/// later change replaces it.
 fn knows(catalog: &Catalog, change: &CatalogChange, applied: &Applied) -> bool {
     match change {
         CatalogChange::SetTable { name, definition, .. } => catalog.table(name) == Some(definition),
@@ -113,9 +114,9 @@ fn knows(catalog: &Catalog, change: &CatalogChange, applied: &Applied) -> bool {
     }
 }
 
-/// On how many disks a change is, and on how many its module: the smaller number. They need not be
-/// the same nodes: whichever minority is lost, one copy of each is left, and the node with the one
-/// fetches the other.
+/// Returns the number of disks that store a change or the number that store its module, whichever
+/// is smaller. These need not be the same nodes: after losing any minority, one copy of each
+/// remains, and nodes fetch whichever they are missing.
 fn holders(world: &World, change: &CatalogChange, applied: &Applied) -> usize {
     let count = |holds: &dyn Fn(usize) -> bool| (0..world.len()).filter(|n| holds(*n)).count();
     let knowing = count(&|node| knows(&on_disk(world, node), change, applied));
@@ -128,7 +129,7 @@ fn holders(world: &World, change: &CatalogChange, applied: &Applied) -> usize {
     }
 }
 
-/// Cuts these nodes off from the others.
+/// Partitions the given nodes from the rest of the cluster.
 fn cut_off(world: &mut World, some: &[usize]) {
     for from in 0..world.len() {
         for to in 0..world.len() {
@@ -139,8 +140,8 @@ fn cut_off(world: &mut World, some: &[usize]) {
     }
 }
 
-/// Plays operators on nodes that crash and links that fail. Returns what did not hold; none when
-/// everything did.
+/// Publishes random catalog changes under crashes and partitions. Returns the first violation, or
+/// `None` if there is none.
 fn play(seed: u64) -> Option<String> {
     let mut dice = Dice::from_seed(seed);
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
@@ -178,7 +179,7 @@ fn play(seed: u64) -> Option<String> {
                 return Some(format!("{change:?} lies on {holders} of {nodes}"));
             }
         }
-        // A node that folds with a module is not the only one that has it.
+        // Any module that is active on some node must be stored on a majority.
         for node in 0..nodes {
             let Some(machine) = world.machine(node) else {
                 continue;
@@ -229,7 +230,7 @@ fn a_node_that_is_lost_takes_no_upload_along() {
     let mut world = world(1, 3, 0);
     let change = upload("mine", "one");
     taken(&mut world, 0, &change);
-    // The node crashes at the very moment of the answer.
+    // Crash the coordinator immediately after it acknowledges the upload.
     world.crash(0);
     world.wipe(0);
     for node in [1, 2] {
@@ -266,7 +267,7 @@ fn a_minority_changes_nothing_and_says_so() {
         assert_eq!(*world.machine(0).expect("it is up").catalog(), before);
         assert_eq!(*world.machine(1).expect("it is up").catalog(), before);
     }
-    // The others go on, and all agree in the end.
+    // The majority still accepts changes, and all nodes converge after the partition heals.
     taken(&mut world, 2, &upload("mine", "four"));
     world.mend();
     taken(&mut world, 0, &roll_back("mine", Some("one")));
@@ -289,7 +290,7 @@ fn a_majority_that_goes_between_the_rounds_leaves_it_open() {
         assert!(world.now_ms < PATIENCE_MS, "the first round met no majority");
         world.run(1);
     }
-    // Its messages are on their way, so they are lost with their receivers.
+    // Crash both peers while the coordinator's second-round messages are in flight.
     world.crash(1);
     world.crash(2);
     assert!(world.run_until(2 * TIMEOUT_MS, |world| { world.outcomes.contains_key(&request) }));
@@ -312,7 +313,7 @@ fn one_node_alone_and_nodes_that_join_make_no_difference() {
     let joining = [world.join(), world.join()];
     taken(&mut world, 0, &upload("mine", "two"));
     assert!(world.run_until(PATIENCE_MS, World::is_settled));
-    // The new nodes fetch the modules, from peers some of which lack them, too.
+    // The new nodes fetch the modules, even though some of their peers do not have them yet.
     for node in joining {
         assert!(world.run_until(PATIENCE_MS, |world| { world.nodes[node].disk.shelf.len() == 2 }));
     }

@@ -1,8 +1,10 @@
-//! Clients of the strict table: some read and write single items under conditions, others move money
-//! between accounts. All send again what got no answer, to any node, until they have one.
+//! Simulated clients of the strict table. Register clients read and conditionally write single
+//! items; bank clients transfer money between accounts in transactions. A request without a
+//! response is retried on a random node.
 //!
-//! Promises that are checked: one order explains all answers about an item; each picture of the
-//! accounts adds up; a healed cluster answers every request, and takes a write to every item.
+//! Checked guarantees: the history of each item is linearizable; the balances in every read-only
+//! transaction sum to zero; a healed cluster responds to every request and accepts a write to every
+//! item.
 
 use bytes::Bytes;
 
@@ -18,54 +20,54 @@ use crate::protocol::strict::request::{
 };
 use crate::protocol::strict::transactions::{Part, Transaction};
 
-/// How many clients use single items,
+/// Number of clients that read and write single items.
 const WRITERS: usize = 4;
-/// and how many the accounts.
+/// Number of clients that transfer money between accounts.
 const TELLERS: usize = 2;
-/// How long a node has for a request, in milliseconds. The client waits a little longer.
+/// Server-side request timeout. The client waits slightly longer.
 const TIMEOUT_MS: u64 = 2_000;
 const PATIENCE_MS: u64 = TIMEOUT_MS + 200;
-/// One in this many attempts is given up early, while it is still under way.
+/// The client abandons one in this many attempts early, while the attempt is still in flight.
 const IMPATIENT_ONE_IN: u64 = 10;
-/// How long a healed cluster may take to answer, and how often clients look, in milliseconds.
+/// Maximum time that a healed cluster may take to respond.
 const ANSWERS_WITHIN_MS: u64 = 60_000;
 const STEP_MS: u64 = 20;
 
-/// The number of these promises among the invariants.
+/// Invariant number under which strict-table consistency violations are reported.
 const ONE_ORDER: u8 = 11;
 
-/// A request that a client sends until it has an answer.
+/// A request that a client retries until it gets a response.
 struct Task {
-    /// The place of its item, or of a transaction's first one.
+    /// Index of the target item, or of a transaction's first item.
     item: usize,
     ask: Ask,
     attempt: Attempt,
     begun: u64,
-    /// The last attempt, and until when the client waits for it.
+    /// Request id and client-side deadline of the latest attempt.
     awaited: Option<(RequestId, u64)>,
-    /// Whether an attempt may be under way, or was carried out.
+    /// Whether an earlier attempt may have been applied or may still be in flight.
     may_be_done: bool,
 }
 
 #[derive(Default)]
 struct Client {
     task: Option<Task>,
-    /// The version of each single item that it saw last.
+    /// The latest version that this client observed for each register.
     seen: [Option<Version>; REGISTERS],
-    /// The accounts as a teller has just seen them.
+    /// The accounts as returned by this bank client's latest read-only transaction.
     picture: Option<Vec<Option<Item>>>,
 }
 
-/// All clients of the strict table, and what they were told.
+/// All simulated clients of the strict table, with the operation history of each register.
 pub struct StrictClients {
     dice: Dice,
     clients: Vec<Client>,
     histories: [Vec<Operation>; REGISTERS],
-    /// Counts what clients do and hear, so that each has a time of its own.
+    /// Logical clock that gives every invocation and response a unique timestamp.
     moment: u64,
-    /// The first picture that did not add up.
+    /// Describes the first snapshot whose account balances did not sum to zero.
     wrong_picture: Option<String>,
-    /// How many requests were answered with an item or a verdict.
+    /// Number of requests that completed with a definite read or write result.
     pub answered: u64,
 }
 
@@ -82,7 +84,7 @@ fn unchanged(version: Option<Version>) -> Condition {
     version.map_or(Condition::Absent, |version| Condition::Is(vec![version]))
 }
 
-/// An account that was never written is empty, and any may be overdrawn.
+/// Returns an account's balance, which may be negative. An unwritten account has balance 0.
 fn balance(account: Option<&Item>) -> i64 {
     account.map_or(0, |item| {
         let text = String::from_utf8_lossy(&item.value);
@@ -104,7 +106,7 @@ fn picture(places: &[Place]) -> Ask {
 }
 
 impl StrictClients {
-    /// Makes the table in a cluster that has formed.
+    /// Creates the strict table and its clients. The cluster must already have formed.
     pub fn new(seed: u64, world: &mut World) -> Result<Self, String> {
         world.make_strict_table()?;
         Ok(StrictClients {
@@ -121,8 +123,8 @@ impl StrictClients {
         (self.dice.next_u64() % bound as u64) as usize
     }
 
-    /// Takes the answers that came, and sends what is due. With `begins`, idle clients may begin
-    /// something new.
+    /// Handles received responses and retries timed-out requests. With `start_new_requests`, idle
+    /// clients may also start a request.
     pub fn step(&mut self, world: &mut World, begins: bool) {
         let mut responses = std::mem::take(&mut world.strict_responses);
         for client in 0..self.clients.len() {
@@ -151,7 +153,7 @@ impl StrictClients {
         }
     }
 
-    /// What a client asks next, and of which item.
+    /// Picks a client's next request at random. Returns the item index and the request.
     fn choose(&mut self, client: usize, places: &[Place]) -> (usize, Ask) {
         if client >= WRITERS {
             let Some(seen) = self.clients[client].picture.take() else {
@@ -203,14 +205,14 @@ impl StrictClients {
         self.clients[client].task = Some(task);
     }
 
-    /// Sends a request to any node, perhaps once more.
+    /// Sends or retries a request on a random node. Does nothing if that node is down.
     fn send(&mut self, world: &mut World, task: &mut Task) {
         let node = self.below(world.len());
         let Some(machine) = world.machine(node) else {
             return;
         };
         if task.attempt.is_first {
-            // Clients know the time from the answers of nodes.
+            // Use the node's cluster time, which real clients learn from responses.
             task.attempt.sent_us = machine.shared_us(world.now(node));
         }
         let (partition, key) = world.strict_places[task.item].clone();
@@ -232,14 +234,16 @@ impl StrictClients {
         task.awaited = Some((request, world.now_ms + patience_ms));
     }
 
-    /// Takes the response to a task's last attempt. Returns whether the task is over.
+    /// Handles the response to a request's latest attempt. Returns false if the request must be
+    /// retried.
     fn ends(&mut self, client: usize, task: &mut Task, response: &Response) -> bool {
         let told = match response {
             Response::Refused(Refusal::OutcomeForgotten) => None,
             Response::Refused(refusal) => {
                 assert_ne!(*refusal, Refusal::KeyReused, "no name is used twice");
                 task.may_be_done |= *refusal == Refusal::QuorumUnmet { may_be_done: true };
-                // A client that believes a refusal does not send its write again.
+                // After a definite rejection, the client gives up half of the time instead of
+                // retrying.
                 return !task.may_be_done && self.below(2) == 0;
             }
             Response::Item(item) => {
@@ -273,7 +277,8 @@ impl StrictClients {
         self.clients[client].picture = Some(accounts);
     }
 
-    /// Notes what a client was told of a single item; none if nobody knows what became of it.
+    /// Appends a single-item operation to the item's history. `outcome` is `None` if the result is
+    /// indeterminate.
     fn record(&mut self, client: usize, task: &Task, told: Option<Told>) {
         let ask = match task.ask.clone() {
             Ask::Get | Ask::GetStale => Asked::Get,
@@ -299,7 +304,7 @@ impl StrictClients {
         });
     }
 
-    /// Goes on until no client waits.
+    /// Runs the simulation until no client has a pending request. Fails on timeout.
     fn finish(&mut self, world: &mut World) -> Result<(), String> {
         let until_ms = world.now_ms + ANSWERS_WITHIN_MS;
         while let Some(task) = self.clients.iter().find_map(|it| it.task.as_ref()) {
@@ -312,7 +317,7 @@ impl StrictClients {
         Ok(())
     }
 
-    /// Asks a healed cluster, until it gives an answer that is no refusal.
+    /// Retries a request on a healed cluster until it is not rejected. Fails on timeout.
     fn insist(&mut self, world: &mut World, item: usize, ask: &Ask) -> Result<(), String> {
         let (answered, until_ms) = (self.answered, world.now_ms + ANSWERS_WITHIN_MS);
         while self.answered == answered {
@@ -325,7 +330,8 @@ impl StrictClients {
         Ok(())
     }
 
-    /// Reads everything in a healed cluster, and with `writes` writes each single item.
+    /// Reads all registers and accounts in a healed cluster. With `include_writes`, also writes
+    /// each register.
     fn use_all(&mut self, world: &mut World, writes: bool) -> Result<(), String> {
         self.finish(world)?;
         for item in 0..REGISTERS {
@@ -337,8 +343,11 @@ impl StrictClients {
         self.insist(world, REGISTERS, &picture(&world.strict_places))
     }
 
-    /// Checks a healed cluster. `has_order`: no disk has forgotten anything unnoticed, so answers must
-    /// not contradict each other. `has_time`: most clocks were right, so no write counts as too old.
+    /// Checks availability, linearizability, account balances and replica equality in a healed
+    /// cluster.
+    ///
+    /// Set `expect_linearizable` if no disk has silently lost data, and `clocks_are_accurate` if
+    /// most clocks were correct, so that no write is rejected as too old.
     pub fn check(
         &mut self,
         world: &mut World,

@@ -1,8 +1,8 @@
-//! The derivation of each value in a trial: which writes went into it, and by which folds.
+//! Provenance of each value in a module simulation: the writes and merges that produced it.
 //!
-//! Promises: each derivation has a number, and its inputs have smaller ones, so none is part of
-//! itself; evaluating a derivation again without some of its writes gives what the module would
-//! have made without them. Not promised: that a real run could have led to such a value.
+//! Invariants: a derivation's inputs have smaller ids, so the graph is acyclic. Re-evaluating a
+//! derivation without some of its writes yields the value that the module would have computed
+//! without them. That value is not necessarily reachable in a real run.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -13,70 +13,70 @@ use crate::protocol::effect::{GuestReply, GuestRequest, GuestSibling, Operation}
 use crate::protocol::id::ItemKey;
 use crate::protocol::siblings::Version;
 
-/// The number of a derivation.
+/// Index of a derivation in the ledger.
 pub type Number = usize;
 
-/// How a version was made.
+/// The way in which a version was produced.
 #[derive(Clone, Debug)]
 pub enum Made {
-    /// A client wrote it.
+    /// The version was written by a client.
     Written,
-    /// The inputs were folded, in the order of their dots as nodes do it.
+    /// The inputs were merged in dot order, as nodes do.
     Folded,
-    /// The inputs were folded in exactly this order, which no node would do.
+    /// The inputs were merged in the listed order instead of dot order. Only the checker does this.
     FoldedAsListed,
-    /// The inputs were folded if there were several, and an operation was applied to them.
+    /// An operation was applied to the inputs, after merging them if there were several.
     Applied(Operation),
 }
 
-/// One version, and its inputs.
+/// A version of an item, with the inputs from which it was computed.
 #[derive(Clone, Debug)]
 pub struct Derived {
     pub item: ItemKey,
     pub made: Made,
     pub inputs: Vec<Number>,
-    /// The writes that went into it, by their numbers.
+    /// Ids of all client writes that contributed to this version.
     pub writes: BTreeSet<Number>,
-    /// The version as a module sees it when it is folded again.
+    /// The version in the form in which it is passed to the module in later merges.
     pub sibling: GuestSibling,
-    /// The node that made it; none when only the check asked for it.
+    /// The node that produced the version, or `None` if only the checker computed it.
     pub node: Option<usize>,
     pub at_ms: u64,
 }
 
 impl Derived {
-    /// Whether a client made it, by a write or an operation.
+    /// Returns true if the version comes from a client write or operation, and false for a merge.
     pub fn is_write(&self) -> bool {
         matches!(self.made, Made::Written | Made::Applied(_))
     }
 }
 
-/// A module under trial.
+/// The interface through which the simulation calls the module under test.
 pub trait Guest {
-    /// The module's answer to a request.
+    /// Executes a request in the module and returns the response.
     fn answer(&self, request: &GuestRequest) -> GuestReply;
-    /// The fuel of all its calls so far.
+    /// Returns the total fuel consumed by all calls so far.
     fn fuel(&self) -> u64;
-    /// Whether it says that two values, whose bytes differ, mean the same.
+    /// Returns true if the module considers two values with different bytes equivalent.
     fn calls_equal(&self, _one: &[u8], _other: &[u8]) -> bool {
         false
     }
 
-    /// Whether two versions are the same for it, in bytes or in meaning.
+    /// Returns true if two values are byte-identical or the module considers them equivalent.
     fn is_same(&self, one: &Option<Bytes>, other: &Option<Bytes>) -> bool {
         let both = one.as_ref().zip(other.as_ref());
         one == other || both.is_some_and(|(one, other)| self.calls_equal(one, other))
     }
 }
 
-/// Makes requests for folds as a node would make them.
+/// A template for building the same merge requests that a node would send.
 #[derive(Clone, Debug)]
 pub struct Asking {
     pub request: GuestRequest,
 }
 
 impl Asking {
-    /// A request to fold these siblings with the module under trial.
+    /// Builds a request to merge the given siblings with the module under test.
     pub fn fold(&self, item: &ItemKey, siblings: Vec<GuestSibling>) -> GuestRequest {
         GuestRequest {
             key: item.clone(),
@@ -88,7 +88,7 @@ impl Asking {
     }
 }
 
-/// The media type of a folded value, as nodes choose it.
+/// Chooses the content type of a merged value by the same rule as a node.
 fn folded_type(inputs: &[GuestSibling], value: &Option<Bytes>) -> Arc<str> {
     let newest = |same: bool| {
         inputs
@@ -106,8 +106,8 @@ fn folded_type(inputs: &[GuestSibling], value: &Option<Bytes>) -> Arc<str> {
     }
 }
 
-/// The result of a fold of these (at least one), as siblings of a further fold: it carries the
-/// greatest (written-at, dot) among them, as a stored fold does.
+/// Wraps a merge result as a sibling for later merges. Like a stored merge result, it takes the
+/// greatest (timestamp, dot) of its inputs, which must not be empty.
 pub fn folded(inputs: &[GuestSibling], value: Option<Bytes>) -> GuestSibling {
     let newest = inputs.iter().map(|input| (input.version.written_at_us, input.dot)).max();
     let (written_at_us, dot) = newest.expect("a fold has at least one input");
@@ -120,14 +120,14 @@ pub fn folded(inputs: &[GuestSibling], value: Option<Bytes>) -> GuestSibling {
     }
 }
 
-/// Evaluates derivations again, without some writes or with other values.
+/// Re-evaluates derivations with some writes omitted or replaced.
 pub struct Evaluation<'a> {
     pub all: &'a [Derived],
     pub guest: &'a dyn Guest,
     pub asking: &'a Asking,
-    /// The writes to leave out.
+    /// Ids of the writes to omit from the evaluation.
     pub without: &'a BTreeSet<Number>,
-    /// Other values, or operations, for some writes.
+    /// Replacement values or operation bodies, keyed by the id of the write.
     pub instead: &'a BTreeMap<Number, Bytes>,
     done: BTreeMap<Number, Option<GuestSibling>>,
 }
@@ -143,7 +143,8 @@ impl<'a> Evaluation<'a> {
         Evaluation { all, guest, asking, without, instead, done: BTreeMap::new() }
     }
 
-    /// The result of the derivation: none when nothing is left of it. The error is the module's.
+    /// Evaluates a derivation, with memoization. Returns `None` if all its writes are omitted, and
+    /// the module's error if a call fails.
     pub fn of(&mut self, number: Number) -> Result<Option<GuestSibling>, String> {
         if let Some(done) = self.done.get(&number) {
             return Ok(done.clone());
@@ -198,8 +199,8 @@ impl<'a> Evaluation<'a> {
     fn inputs(&mut self, derived: &Derived) -> Result<Vec<GuestSibling>, String> {
         let mut inputs: Vec<GuestSibling> = Vec::new();
         for &input in &derived.inputs {
-            // Two inputs may be equal once a write is left out of one of them, but a node never
-            // holds one version twice.
+            // Deduplicate: omitting a write can make two inputs equal, but a node never stores a
+            // version twice.
             if let Some(sibling) = self.of(input)?
                 && !inputs.contains(&sibling)
             {
@@ -213,7 +214,7 @@ impl<'a> Evaluation<'a> {
     }
 }
 
-/// The module's answer in words, if it gave no value.
+/// Describes a module response for use in an error message.
 pub fn said(reply: &GuestReply) -> String {
     match reply {
         GuestReply::Done { .. } => "a value".to_owned(),

@@ -1,9 +1,9 @@
-//! The ledger of a trial: it calls the module under trial, and records the inputs of every version.
+//! The version ledger: calls the module under test and records the inputs of every version.
 //!
-//! Promises: of two versions with the same writes the ledger knows both, and where and when each
-//! was made; the first two that differ are the finding. It also compares each fold with the result
-//! of folding the same writes all at once. If the inputs of a version are uncertain, the ledger
-//! leaves it out and never guesses.
+//! The ledger compares all versions derived from the same set of writes, and records where and when
+//! each was produced. The first pair that differs is the counterexample. Each merge is also
+//! compared with merging the same writes in a single call. A version whose inputs are ambiguous is
+//! skipped, never guessed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -17,64 +17,67 @@ use crate::protocol::id::ItemKey;
 use crate::protocol::replica::Mutation;
 use crate::protocol::siblings::{SiblingSet, Version};
 
-/// A fold of at most this many writes is repeated with the writes themselves, all at once. With
-/// more, the check would cost more than the run.
+/// A merge that covers at most this many writes is cross-checked by merging the original writes in
+/// one call. Beyond that, the check would cost more than the simulation.
 const MAX_AT_ONCE: usize = 24;
 
-/// Evidence that replicas may end up different.
+/// Evidence of a module bug that can keep replicas from converging.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Finding {
-    /// The same writes became two values. `reordered`: only their order differed, which nodes do
-    /// not choose.
+    /// The same writes produced two different values. `reordered` is true if only the input order
+    /// differed, which nodes do not control.
     Apart { one: Number, other: Number, reordered: bool },
-    /// A fold gave no value.
+    /// The module returned an error instead of a merged value.
     Failed { fold: Number, reason: String },
-    /// A data type cannot render a state that it made.
+    /// A data type module failed to render a state that it had produced.
     Unshown { state: Number, reason: String },
 }
 
-/// What identifies a folded version when a module gets it: modules do not see its own dot.
+/// The fields that identify a merged version when it is passed to a module, which does not see the
+/// version's own dot.
 type Face = (ItemKey, Option<Dot>, u64, Option<Bytes>);
 
-/// All versions so far.
+/// Records the derivation of every version in a simulation round, and detects divergence.
 pub struct Ledger {
     pub guest: Rc<dyn Guest>,
     pub asking: Asking,
     pub all: Vec<Derived>,
     pub finding: Option<Finding>,
     pub figures: Figures,
-    /// Whether the module may refuse what clients write, because the samples are not its own.
+    /// True if the samples are generic rather than the module's own, so the module may reject them.
     pub lenient: bool,
     by_dot: BTreeMap<Dot, Number>,
-    /// None if two versions with different histories look the same.
+    /// Merged versions by fingerprint. The value is `None` if versions with different histories
+    /// share the fingerprint.
     by_face: BTreeMap<Face, Option<Number>>,
-    /// The first version with these writes.
+    /// The first version derived from each set of writes.
     by_writes: BTreeMap<(ItemKey, BTreeSet<Number>), Number>,
-    /// The versions that modules are working on.
+    /// Module results not yet delivered to the state machine, keyed by (node, incarnation, job).
     working: BTreeMap<(usize, u64, JobId), Number>,
-    /// The inputs of the answer that a machine is getting at the moment.
+    /// The derivation of the module response that a state machine is currently processing.
     deciding: Option<Number>,
 }
 
-/// The figures of a trial.
+/// Counters collected during a module simulation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Figures {
-    /// Folds that nodes asked for, of two versions or more.
+    /// Number of merges of two or more siblings that nodes requested.
     pub folds: u64,
-    /// The most versions that one of them folded.
+    /// Largest number of siblings in a single merge.
     pub most_siblings: u64,
-    /// Folds that the module could not decide.
+    /// Number of merges that the module left unresolved.
     pub unresolved: u64,
-    /// Refusals of values that are not the module's own samples.
+    /// Number of operations and generic sample values that the module rejected.
     pub refused: u64,
-    /// Pairs of versions with the same writes by different paths that agree.
+    /// Number of version pairs that were derived from the same writes in different ways and found
+    /// equal.
     pub compared: u64,
-    /// The most fuel that one call used.
+    /// Highest fuel consumption of a single module call.
     pub max_fuel: u64,
 }
 
 impl Figures {
-    /// Adds the figures of another run.
+    /// Adds the stats of another round to these.
     pub fn join(&mut self, other: &Figures) {
         self.folds += other.folds;
         self.most_siblings = self.most_siblings.max(other.most_siblings);
@@ -111,11 +114,12 @@ impl Ledger {
     }
 
     fn find(&mut self, finding: Finding) {
-        // Only the first finding counts, because others follow from it.
+        // Keep only the first counterexample, because later ones are consequences of it.
         self.finding.get_or_insert(finding);
     }
 
-    /// A node's machine sends its module a request.
+    /// Executes a node's module request, records the resulting version and checks it for
+    /// divergence.
     pub fn answer(
         &mut self,
         node: usize,
@@ -158,7 +162,8 @@ impl Ledger {
                     self.derive(&request.key, made, inputs.clone(), value.clone(), here, at_ms);
                 self.working.insert((node, life, job), number);
                 self.compare(number);
-                // The state to which the operation was applied is a fold as well.
+                // The operation was applied to the merged siblings, so check that implicit merge
+                // too.
                 if applies && let Ok(base) = self.fold(&request.key, Made::Folded, inputs, at_ms) {
                     self.all[base].node = here;
                     self.compare(base);
@@ -193,7 +198,7 @@ impl Ledger {
         self.find(Finding::Failed { fold, reason });
     }
 
-    /// Notes a version with these inputs.
+    /// Records a version derived from `inputs` and returns its id.
     fn derive(
         &mut self,
         item: &ItemKey,
@@ -231,7 +236,8 @@ impl Ledger {
         number
     }
 
-    /// The number of a version that a module gets. A write that is new to the ledger is noted.
+    /// Returns the derivation id of a sibling, recording it first if it is a new write. Returns
+    /// `None` for an unknown or ambiguous merged version.
     fn number_of(&mut self, item: &ItemKey, sibling: &GuestSibling, at_ms: u64) -> Option<Number> {
         let version = &sibling.version;
         if version.stands_for.is_some() {
@@ -239,8 +245,8 @@ impl Ledger {
                 (item.clone(), version.stands_for, version.written_at_us, version.value.clone());
             return self.by_face.get(&face).copied().flatten();
         }
-        // A dot that was planned but never stored names another write the next time. So only
-        // versions that also look the same are the same.
+        // A dot that was allocated but never stored is reused for the next write, so the contents
+        // must match too.
         let known = self.by_dot.get(&sibling.dot).copied();
         let known = known.filter(|known| self.all[*known].sibling.version == *version);
         Some(known.unwrap_or_else(|| self.wrote(item, sibling.clone(), at_ms)))
@@ -261,18 +267,18 @@ impl Ledger {
         number
     }
 
-    /// The machine is about to get the module's answer to this job.
+    /// Marks a job's module response as the one that the state machine is about to process.
     pub fn decide(&mut self, node: usize, life: u64, job: JobId) {
         self.deciding = self.working.remove(&(node, life, job));
     }
 
-    /// The machine has processed the module's answer.
+    /// Records that the state machine has finished processing the module response.
     pub fn decided(&mut self) {
         self.deciding = None;
     }
 
-    /// A machine sends its store a change. If there is something new in it, that was made from the
-    /// module's answer that the machine has just got.
+    /// Attributes new versions in a store update to the module response that the state machine is
+    /// currently processing.
     pub fn stores(&mut self, request: &StoreRequest) {
         let (Some(made), StoreRequest::Update { key, mutation, .. }) = (self.deciding, request)
         else {
@@ -287,7 +293,7 @@ impl Ledger {
             if self.version(dot, version).is_some() || !made_it {
                 continue;
             }
-            // If the dot named another version before, that was planned and never stored.
+            // Overwriting is safe: any earlier version with this dot was never stored.
             self.by_dot.insert(dot, made);
             let face =
                 (key.clone(), version.stands_for, version.written_at_us, version.value.clone());
@@ -300,7 +306,7 @@ impl Ledger {
         }
     }
 
-    /// A store took a client's write.
+    /// Records a client write that a node's store has accepted.
     pub fn stored(&mut self, node: usize, at_ms: u64, item: &ItemKey, delta: &SiblingSet) {
         for (dot, version) in delta.siblings() {
             if self.version(dot, version).is_none() && version.stands_for.is_none() {
@@ -311,7 +317,8 @@ impl Ledger {
         }
     }
 
-    /// The number of the version that a store holds under this dot.
+    /// Returns the derivation id of a stored version, or `None` if the ledger has no matching
+    /// version for the dot.
     pub fn version(&self, dot: Dot, version: &Version) -> Option<Number> {
         let number = *self.by_dot.get(&dot)?;
         let known = &self.all[number].sibling.version;
@@ -319,7 +326,7 @@ impl Ledger {
         (same && known.written_at_us == version.written_at_us).then_some(number)
     }
 
-    /// Compares a version with every other one that has the same writes.
+    /// Compares a version with the other versions derived from the same set of writes.
     fn compare(&mut self, number: Number) {
         let (item, writes) = (self.all[number].item.clone(), self.all[number].writes.clone());
         if writes.len() < 2 || self.finding.is_some() {
@@ -337,7 +344,8 @@ impl Ledger {
         }
     }
 
-    /// Compares a version with a fold of these inputs, which have the same writes.
+    /// Merges `inputs`, which cover the same writes as version `id`, and compares the result with
+    /// that version.
     pub fn hold_against(&mut self, number: Number, made: Made, inputs: Vec<Number>) {
         if self.finding.is_some() || inputs.len() < 2 {
             return;
@@ -353,8 +361,8 @@ impl Ledger {
         }
     }
 
-    /// Folds versions for a check. Returns none when the module does not decide, otherwise the
-    /// reason if it fails.
+    /// Merges versions on behalf of the checker. Returns `Err(None)` if the module leaves the
+    /// conflict unresolved, and `Err(Some(reason))` if it fails.
     pub fn fold(
         &mut self,
         item: &ItemKey,
@@ -377,7 +385,8 @@ impl Ledger {
         }
     }
 
-    /// Whether two versions with the same writes are equal; if not, that is the finding.
+    /// Compares two versions derived from the same writes. If they differ, records a counterexample
+    /// and returns false.
     fn agree(&mut self, one: Number, other: Number) -> bool {
         let value = |number: Number| &self.all[number].sibling.version.value;
         if self.guest.is_same(value(one), value(other)) {

@@ -1,18 +1,20 @@
-//! Trials of modules: whole clusters of the real machines fold with a user's module, while the
-//! network between them fails.
+//! Module simulation: runs a user's module in a simulated cluster of real state machines, under
+//! fault injection.
 //!
-//! Clients write the module's samples (or apply its operations) at all nodes of a cluster at once,
-//! some after reading and some without, so that versions meet in every order. The [`ledger`]
-//! records the inputs of each value. Promises: the same module, seed and plan give the same trial;
-//! the module itself made every fold in a finding, on a node or because the check asked it to; a
-//! trial without findings reports its figures, and never claims that there is nothing to find.
+//! Clients concurrently write the module's samples (or apply its operations) on all nodes, with and
+//! without a causal context, so that versions are merged in many orders. The [`ledger`] records the
+//! inputs of each value.
 //!
-//! What must hold: values with the same writes are the same, however the writes met; every fold
-//! gives a value; and once the faults are over, every replica holds the same bytes and every node
-//! gives the same answer.
+//! Checked properties: values derived from the same writes are equal, regardless of merge order;
+//! every merge returns a value; after the faults end, all replicas store the same bytes and all
+//! nodes return the same response.
 //!
-//! `derivation.rs` says how values are made, `shrink.rs` reduces a finding, `tell.rs` describes it
-//! to people, and `module.rs` runs the module in the sandbox.
+//! Guarantees: the same module, seed and plan reproduce the same run. Every merge in a
+//! counterexample was computed by the module itself, for a node or for the checker. A run without a
+//! counterexample reports its stats and never claims that the module is correct.
+//!
+//! [`derivation`] models how values were computed, `shrink` minimizes a counterexample, [`report`]
+//! formats it, and [`module`] runs the module in the sandbox.
 
 pub mod derivation;
 pub mod ledger;
@@ -46,29 +48,27 @@ use crate::protocol::id::{ItemKey, TableId};
 use crate::protocol::message::{Ask, ItemRequest, Response};
 use crate::protocol::siblings::SiblingSet;
 
-/// How long one cluster of a trial lives at most; a longer trial has several. In this time every
-/// kind of fault occurs several times, and the values still have few enough writes to be checked.
+/// Maximum simulated duration of one round; longer simulations run several rounds, each on a new
+/// cluster. A round is long enough for every fault kind to occur several times, and short enough
+/// that values have few enough writes to check.
 pub const ROUND_MS: u64 = 6_000;
-/// How many clients there are: each goes on with the contexts that it got.
+/// Number of clients. Each client reuses the causal contexts that it has received.
 const CLIENTS: usize = 4;
-/// How many items each table has.
 const ITEMS: usize = 2;
-/// The time between two faults.
 const PACE_MS: u64 = 60;
-/// How long a cluster may take to form.
 const FORMS_WITHIN_MS: u64 = 60_000;
-/// How long a read of a healed cluster may take.
+/// Maximum time that a read may take once the cluster has healed.
 const READ_MS: u64 = 11_000;
-/// In how many orders the check folds the versions that are left at the end.
+/// Number of different orders in which the final check merges the remaining siblings.
 const ORDERS: usize = 4;
-/// How many of the writes in a value the check folds at once at the end.
+/// Maximum number of a value's writes that the final check merges in a single call.
 const MAX_WRITES: usize = 96;
-/// How many actors an item's context remembers: enough that none is cut, because that would not be
-/// the module's fault.
+/// Actor limit of a causal context. High enough to avoid truncation, which would cause anomalies
+/// that are not the module's fault.
 const MAX_ACTORS: u32 = 1_000;
 
-/// The kinds of faults that a trial may have: those after which every acknowledged write is still
-/// there and the members are the same.
+/// Faults allowed in a module simulation: those that neither lose acknowledged writes nor change
+/// the membership.
 pub const FAULTS: [FaultKind; 14] = [
     FaultKind::Delay,
     FaultKind::Loss,
@@ -86,32 +86,32 @@ pub const FAULTS: [FaultKind; 14] = [
     FaultKind::ClockDrift,
 ];
 
-/// The module under trial.
+/// The module being simulated, with its metadata and sample inputs.
 pub struct Subject {
     pub guest: Rc<dyn Guest>,
     pub digest: Digest,
     pub kind: ModuleKind,
     pub eager: bool,
-    /// Values for clients to write, or operations; at least one.
+    /// Values or operations for clients to write. Never empty.
     pub pool: Vec<Bytes>,
-    /// Whether the samples are not the module's own, so that it may refuse what clients write.
+    /// True if the samples are generic rather than the module's own, so the module may reject them.
     pub lenient: bool,
 }
 
-/// One cluster of a trial.
+/// Parameters for one round of a module simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct ClusterPlan {
     pub seed: u64,
     pub nodes: usize,
     pub lasts_ms: u64,
     pub faults: FaultSet,
-    /// Whether the events of each item are kept.
+    /// Whether to record an event trace for each item.
     pub story: bool,
 }
 
 impl ClusterPlan {
-    /// The plan that a seed determines: half of the kinds of faults at a time find what all of them
-    /// together would hide.
+    /// Derives a plan from a seed. Enables about half of the fault kinds (swarm testing), because
+    /// faults can mask each other.
     pub fn of_seed(seed: u64, nodes: usize, lasts_ms: u64) -> Self {
         let mut dice = Dice::from_seed(seed ^ 0x7472_6961_6c21_2121);
         let faults = FAULTS.into_iter().filter(|_| dice.next_u64().is_multiple_of(2));
@@ -119,7 +119,7 @@ impl ClusterPlan {
         ClusterPlan { seed, nodes, lasts_ms, faults, story: false }
     }
 
-    /// The clusters of a trial with this total length.
+    /// Splits a simulation of the given total duration into rounds, and returns a plan for each.
     pub fn rounds(seed: u64, nodes: usize, lasts_ms: u64) -> Vec<ClusterPlan> {
         let count = lasts_ms.div_ceil(ROUND_MS).max(1);
         (0..count)
@@ -131,19 +131,19 @@ impl ClusterPlan {
     }
 }
 
-/// What did not hold in a cluster.
+/// The reason that a simulation round failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Trouble {
-    /// A fault of the module.
+    /// The module violated a merge law or returned an error.
     Module(Finding),
-    /// A fault of the cluster: it did not come to rest, or replicas or answers differ.
+    /// The cluster did not converge, or its replicas or responses differ.
     Cluster(Violation),
 }
 
-/// The result of one cluster.
+/// The outcome and stats of one simulation round.
 pub struct Played {
     pub trouble: Option<Trouble>,
-    /// When the trouble showed.
+    /// Simulated time at which the round failed or finished.
     pub at_ms: u64,
     pub ledger: Box<Ledger>,
     pub figures: Figures,
@@ -152,11 +152,11 @@ pub struct Played {
     pub acknowledged: u64,
     pub unavailable: u64,
     pub faults: BTreeMap<FaultKind, u64>,
-    /// The last events around the trouble, if the plan wanted them.
+    /// The last events before the failure, if the plan enabled tracing.
     pub story: Vec<String>,
 }
 
-/// The tables of the trial: the name, and the number of versions above which writes fold.
+/// The simulated tables: name, and the sibling count above which a write triggers a merge.
 const TABLES: [(&str, Option<u32>); 3] =
     [("trial-1", Some(1)), ("trial-3", Some(3)), ("trial", None)];
 
@@ -168,7 +168,8 @@ fn propose(subject: &Subject) -> impl Fn(&mut Catalog) + 'static {
         eager: subject.eager,
         summary: "the module under trial".into(),
         version: "1".into(),
-        // An unlawful module would not be folded eagerly, and its faults would go unnoticed.
+        // Declare the module lawful. Otherwise nodes would not merge eagerly, which would hide its
+        // bugs.
         lawfulness: Lawfulness::NoCounterexample { cases: 0 },
         built_in: false,
     };
@@ -197,7 +198,7 @@ struct Run<'a> {
     world: World,
     dice: Dice,
     items: Vec<Item>,
-    /// The context that each client holds of each item.
+    /// The latest causal context, indexed by client and then by item.
     held: Vec<Vec<Context>>,
     pending: BTreeMap<RequestId, (usize, usize, bool)>,
     asked: u64,
@@ -205,7 +206,7 @@ struct Run<'a> {
     unavailable: u64,
 }
 
-/// How the check asks the module itself.
+/// Builds the template for requests that the checker sends directly to the module.
 fn asking(subject: &Subject) -> Asking {
     Asking {
         request: GuestRequest {
@@ -223,7 +224,7 @@ fn asking(subject: &Subject) -> Asking {
     }
 }
 
-/// Plays one cluster.
+/// Runs one simulation round on a new cluster.
 pub fn play(subject: &Subject, plan: ClusterPlan) -> Played {
     let ledger = Ledger::new(subject.guest.clone(), asking(subject), subject.lenient);
     let ledger = Box::new(ledger);
@@ -319,7 +320,7 @@ impl Run<'_> {
         while self.world.now_ms < until_ms {
             nemesis.act(&mut self.world);
             self.ask();
-            // The gap is often zero, so that several writes have the same time.
+            // The delay is often zero, so that several writes get the same timestamp.
             let gap_ms = (self.dice.next_u64() % 32).saturating_sub(16);
             self.world.run(gap_ms);
             self.collect();
@@ -348,7 +349,7 @@ impl Run<'_> {
         }
     }
 
-    /// A random client sends a random node a request.
+    /// Sends a random request from a random client to a random node, unless that node is down.
     fn ask(&mut self) {
         let (client, item) = (self.below(CLIENTS), self.below(self.items.len()));
         let node = self.below(self.world.len());
@@ -422,8 +423,8 @@ impl Run<'_> {
         }
     }
 
-    /// Checks that every replica holds the same bytes and every node gives the same answer, and
-    /// that the remaining versions fold to it in any order.
+    /// Checks that all replicas of an item are identical, that all nodes return the same value, and
+    /// that the remaining siblings merge to that value in any order.
     fn look_at(&mut self, item: usize) -> Result<(), Violation> {
         let set = match self.read(0, item, true)? {
             Response::Siblings { set, .. } => set,
@@ -454,7 +455,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Folds the remaining versions in several orders and groups, and all their writes at once.
+    /// Checks that the remaining siblings merge to the same value in several orders and groupings,
+    /// and when all their writes are merged in one call.
     fn fold_all_ways(&mut self, set: &SiblingSet) {
         let at_ms = self.world.now_ms;
         let orders: Vec<u64> = (0..64).map(|_| self.dice.next_u64()).collect();
@@ -471,13 +473,13 @@ impl Run<'_> {
             1 => first,
             _ => match ledger.fold(&item, Made::Folded, numbers.clone(), at_ms) {
                 Ok(whole) => whole,
-                // The clients' reads have met and reported this failure already.
+                // The preceding client reads have already hit and reported this merge failure.
                 Err(_) => return,
             },
         };
         for turn in 0..ORDERS {
             let mut order = numbers.clone();
-            // Nodes fold in the order of the dots, so no node has tried the reverse order.
+            // Start with reverse dot order, which is untested because nodes merge in dot order.
             order.sort_by_key(|number| std::cmp::Reverse(ledger.all[*number].sibling.dot));
             let shuffled = if turn == 0 { 0 } else { order.len() };
             for at in (1..shuffled).rev() {
@@ -485,7 +487,7 @@ impl Run<'_> {
                 order.swap(at, other);
             }
             ledger.hold_against(whole, Made::FoldedAsListed, order.clone());
-            // This folds one after the other, like a replica that hears of each version separately.
+            // Merge pairwise, like a replica that receives the versions one at a time.
             let mut met = order[0];
             for (place, next) in order.iter().enumerate().skip(1) {
                 if place + 1 == order.len() {
@@ -501,7 +503,8 @@ impl Run<'_> {
         let all_of_it = at_once.len() <= MAX_WRITES;
         at_once.drain(..at_once.len().saturating_sub(MAX_WRITES));
         if !all_of_it {
-            // Earlier states, which later ones include, must change nothing beside those.
+            // For a CRDT, merging the current siblings with earlier states that they subsume must
+            // not change the result. This does not hold for a plain reconciler.
             if self.subject.kind == ModuleKind::Reconciler {
                 return;
             }
@@ -517,7 +520,7 @@ impl Run<'_> {
     }
 }
 
-/// The media type that a client gives with a sample.
+/// Returns the content type that clients send with a sample: JSON if it parses, otherwise binary.
 fn content_type(sample: &[u8]) -> &'static str {
     match serde_json::from_slice::<serde::de::IgnoredAny>(sample) {
         Ok(_) => "application/json",

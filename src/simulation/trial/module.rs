@@ -1,8 +1,8 @@
-//! The module of a trial in the real sandbox, and the values for its clients.
+//! Loads the module under test into the real sandbox and selects sample values for the clients.
 //!
-//! Promises: calls run one after the other on this thread, as a worker makes them, and fuel decides
-//! the result of each, so the same trial gives the same answers. (The wall-clock limit may end a
-//! call that takes half a minute.)
+//! Calls run sequentially on the current thread, exactly as on a worker, and are limited by fuel,
+//! so results are deterministic. The exception is the wall-clock limit, which may abort a call that
+//! takes 30 seconds.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -18,12 +18,13 @@ use crate::protocol::id::{ItemKey, NodeId, TableId};
 use crate::protocol::siblings::Version;
 use crate::reconcile::wasm::{Call, Failure, InvalidModule, Loaded, Sandbox, run_now};
 
-/// How many samples are drawn: few enough that equal ones meet.
+/// Number of samples to generate. Kept small so that equal values are often merged.
 const POOL: u32 = 48;
-/// The largest output while samples are tried.
+/// Output size limit for the module calls that validate samples.
 const MAX_OUTPUT_BYTES: u64 = 1 << 20;
 
-/// Values for a module that has no samples of its own: JSON whose keys collide, and texts.
+/// Fallback values for a module without samples of its own: JSON with overlapping keys, and plain
+/// text.
 const GENERAL: &[&str] = &[
     "{}",
     r#"{"a":1}"#,
@@ -54,7 +55,7 @@ const GENERAL: &[&str] = &[
     "b\nc\n",
 ];
 
-/// Why a module cannot be tried.
+/// The reason that a module cannot be simulated.
 #[derive(Debug, thiserror::Error)]
 pub enum Untried {
     #[error(transparent)]
@@ -91,8 +92,8 @@ impl Guest for Sandboxed {
     }
 }
 
-/// Loads a module, and draws the values that its clients write: `given` ones, otherwise the
-/// module's own samples, otherwise general ones.
+/// Loads a module and selects the values that clients write: `user_samples` if given, else the
+/// module's own samples, else generic ones.
 pub fn subject(
     sandbox: &Arc<Sandbox>,
     bytes: &[u8],
@@ -127,7 +128,8 @@ pub fn subject(
         };
         match kind {
             ModuleKind::Reconciler => sandbox.fold(&loaded, &call, &[alone]).is_ok(),
-            // An operation may need a state to which others were applied before.
+            // Operations cannot be validated in isolation, because they may depend on earlier
+            // operations.
             _ => true,
         }
     };

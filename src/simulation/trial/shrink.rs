@@ -1,9 +1,8 @@
-//! Reduces a finding: to a shorter run with fewer faults, then to fewer and plainer writes in the
-//! values that differ.
+//! Shrinks a counterexample: first to a shorter run with fewer faults, then to fewer and simpler
+//! writes.
 //!
-//! Promises: the result still shows the finding, by the module's own answers; it takes at most
-//! [`MAX_RUNS`] runs and [`MAX_CALLS`] evaluations. Not promised: that it is the smallest possible
-//! one.
+//! The result still reproduces the failure with the real module, but is not necessarily minimal.
+//! Shrinking takes at most [`MAX_SHRINK_RUNS`] runs and [`MAX_SHRINK_EVALUATIONS`] evaluations.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,12 +13,10 @@ use super::ledger::{Finding, Ledger};
 use super::{ClusterPlan, Played, Subject, Trouble, play};
 use crate::protocol::effect::{GuestReply, GuestSibling};
 
-/// How many runs are played at most to find a smaller one.
 const MAX_RUNS: u32 = 24;
-/// How many times derivations are evaluated at most.
 const MAX_CALLS: u32 = 4_000;
 
-/// The derivation that a finding is about.
+/// Returns the id of the derivation that a counterexample refers to.
 pub(super) fn subject_of(finding: &Finding) -> Number {
     match finding {
         Finding::Apart { one, .. } => *one,
@@ -28,7 +25,7 @@ pub(super) fn subject_of(finding: &Finding) -> Number {
     }
 }
 
-/// Whether two runs failed in the same way.
+/// Returns true if both runs failed with the same kind of failure.
 fn is_alike(one: &Option<Trouble>, other: &Option<Trouble>) -> bool {
     use Finding::{Apart, Failed, Unshown};
     match (one, other) {
@@ -42,8 +39,8 @@ fn is_alike(one: &Option<Trouble>, other: &Option<Trouble>) -> bool {
     }
 }
 
-/// A shorter run with fewer kinds of faults that fails in the same way, and its result; the given
-/// run when there is none.
+/// Searches for a shorter plan with fewer fault kinds that fails in the same way. Returns that plan
+/// and its result, or the originals if none is found.
 pub fn shrink(subject: &Subject, plan: ClusterPlan, played: Played) -> (ClusterPlan, Played) {
     let mut left = MAX_RUNS;
     let (mut least, mut best) = (plan, played);
@@ -57,7 +54,7 @@ pub fn shrink(subject: &Subject, plan: ClusterPlan, played: Played) -> (ClusterP
             (*least, *best) = (plan, again);
         }
     };
-    // A run without any fault is the plainest.
+    // Try the simplest case first: no faults at all.
     let calm = ClusterPlan { faults: super::FaultSet::NONE, ..least };
     attempt(&mut least, &mut best, calm);
     for kind in least.faults.kinds().collect::<Vec<_>>() {
@@ -73,17 +70,17 @@ pub fn shrink(subject: &Subject, plan: ClusterPlan, played: Played) -> (ClusterP
     (least, best)
 }
 
-/// The writes that matter to a finding, with the plainest value for each.
+/// The writes needed to reproduce a counterexample, with the simplest value for each.
 pub(super) struct Essence {
     pub without: BTreeSet<Number>,
     pub instead: BTreeMap<Number, Bytes>,
-    /// The remaining writes, in the order in which they were made.
+    /// The writes that remain after shrinking, in their original order.
     pub writes: Vec<Number>,
-    /// How many writes there were before.
+    /// Number of writes before shrinking.
     pub of: usize,
 }
 
-/// The result of a derivation after writes are left out or changed.
+/// Re-evaluates a derivation with writes omitted or replaced. Returns `None` if no write remains.
 pub(super) fn evaluate(
     ledger: &Ledger,
     number: Number,
@@ -93,7 +90,7 @@ pub(super) fn evaluate(
     Evaluation::new(&ledger.all, &*ledger.guest, &ledger.asking, without, instead).of(number)
 }
 
-/// Whether the finding still stands.
+/// Returns true if the counterexample still reproduces with the given writes omitted or replaced.
 fn stands(
     ledger: &Ledger,
     finding: &Finding,
@@ -122,8 +119,8 @@ fn stands(
     }
 }
 
-/// Leaves out the writes that do not matter, and replaces the values of the others with plainer
-/// ones.
+/// Drops the writes that a counterexample does not need, and replaces the remaining values with
+/// simpler samples.
 pub(super) fn essence(ledger: &Ledger, finding: &Finding, pool: &[Bytes]) -> Essence {
     let mut writes = ledger.all[subject_of(finding)].writes.clone();
     if let Finding::Apart { other, .. } = finding {

@@ -1,8 +1,9 @@
-//! Describes the finding of a trial: which writes met where, in which order, and which two values
-//! they became.
+//! Formats a counterexample: which writes were merged on which node, in which order, and with which
+//! results.
 //!
-//! Promises: every shown value is the module's result for the shown writes, without those of the
-//! run that were left out; letters name writes, and an expression says how they met.
+//! Writes are named by letters, and merges are shown as expressions over those letters. Every
+//! displayed value is the module's actual result for the displayed writes, excluding the writes
+//! that shrinking removed.
 
 use std::collections::BTreeMap;
 
@@ -16,51 +17,50 @@ use super::{Played, Subject, Trouble};
 use crate::protocol::effect::GuestSibling;
 use crate::protocol::id::NodeId;
 
-/// Values longer than this are cut when they are shown, in characters.
+/// Values are truncated to this many characters in a report.
 const MAX_SHOWN_CHARS: usize = 120;
 
-/// One write of the story.
+/// One client write in a failure report.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Step {
     pub name: String,
     pub at_ms: u64,
     pub node: String,
-    /// The action, such as `writes {"a":1}`.
+    /// Description of the write, such as `writes {"a":1}`.
     pub does: String,
-    /// For data types: the state after the operation.
+    /// The state after the operation. Only set for data type modules.
     pub gives: Option<String>,
 }
 
-/// One of the two ways in which the writes met.
+/// One sequence of merges in a counterexample, with its result.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Path {
-    /// The node and time, such as `n2, at 1.204 s`.
+    /// Node and time of the merge, such as `n2, at 1.204 s`.
     pub place: String,
-    /// The folds, such as `fold(fold(a, b), c)`.
+    /// The merges as an expression, such as `fold(fold(a, b), c)`.
     pub expression: String,
     pub gave: String,
 }
 
-/// A finding, for people and programs.
+/// A description of a simulation failure that can be printed as text or JSON.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Story {
     pub headline: String,
-    /// The broken law, by its name in the law check.
+    /// The violated merge law, named as in the law check.
     pub law: Option<&'static str>,
     pub item: String,
     pub steps: Vec<Step>,
     pub paths: Vec<Path>,
-    /// How many writes of the run went into the finding before those that do not matter were left
-    /// out.
+    /// Number of writes in the counterexample before shrinking.
     pub of_writes: usize,
 }
 
-/// Bytes as people read them: JSON as JSON, otherwise text, otherwise hex.
+/// Formats a value for display as JSON, text or hex, truncating long values.
 pub fn shown(value: &[u8]) -> String {
     let is_json = serde_json::from_slice::<serde::de::IgnoredAny>(value).is_ok();
     let text = match std::str::from_utf8(value) {
         Ok(text) if is_json => text.to_owned(),
-        // A bare word looks like a number next to it, which may be JSON.
+        // Print single words unquoted, for consistency with numbers, which parse as JSON.
         Ok(text) if !text.is_empty() && text.chars().all(|char| char.is_ascii_graphic()) => {
             text.to_owned()
         }
@@ -89,7 +89,7 @@ fn seconds(at_ms: u64) -> String {
     format!("{:.3} s", at_ms as f64 / 1000.0)
 }
 
-/// Describes the finding or violation of a cluster.
+/// Builds the failure report for a round. Returns `None` if the round passed.
 pub fn story(subject: &Subject, played: &Played, nodes: usize) -> Option<Story> {
     let finding = match played.trouble.as_ref()? {
         Trouble::Cluster(violation) => {
@@ -110,7 +110,7 @@ pub fn story(subject: &Subject, played: &Played, nodes: usize) -> Option<Story> 
     Some(teller.story(finding))
 }
 
-/// `a`, `b`, … `z`, `a1`, …
+/// Assigns a display name to each write: `a`, `b`, … `z`, `a1`, …
 fn names(writes: &[Number]) -> BTreeMap<Number, String> {
     let name = |place: usize| {
         let letter = char::from(b'a' + (place % 26) as u8);
@@ -161,7 +161,7 @@ impl Teller<'_> {
         }
     }
 
-    /// The law that the difference contradicts.
+    /// Returns the name of the merge law that two diverging derivations violate.
     fn law(&self, one: Number, other: Number) -> &'static str {
         let of = |number: Number| &self.ledger.all[number];
         let expressions = [self.expression(one), self.expression(other)];
@@ -194,7 +194,8 @@ impl Teller<'_> {
         evaluate(self.ledger, number, without, instead)
     }
 
-    /// The remaining inputs, each once, as the module got them.
+    /// Returns a derivation's deduplicated inputs after shrinking, each with its expression, in the
+    /// order that the module received them.
     fn inputs(&self, number: Number) -> Vec<(Option<GuestSibling>, String)> {
         let derived = &self.ledger.all[number];
         let mut inputs: Vec<(Option<GuestSibling>, String)> = Vec::new();
@@ -211,7 +212,7 @@ impl Teller<'_> {
         inputs
     }
 
-    /// An expression that says how the writes met in this value.
+    /// Formats a derivation as the name of a write or as a nested merge expression.
     fn expression(&self, number: Number) -> String {
         if let Some(name) = self.names.get(&number) {
             return name.clone();
@@ -231,7 +232,7 @@ impl Teller<'_> {
         }
     }
 
-    /// Whether the inputs are the writes themselves, without a fold among them.
+    /// Returns true if all inputs of a derivation are client writes rather than merge results.
     fn is_at_once(&self, number: Number) -> bool {
         let inputs = &self.ledger.all[number].inputs;
         inputs.iter().all(|input| self.ledger.all[*input].is_write())
@@ -257,7 +258,7 @@ impl Teller<'_> {
         }
     }
 
-    /// The node that took a write.
+    /// Returns the name of the node that accepted a write.
     fn node(&self, write: Number) -> String {
         let derived = &self.ledger.all[write];
         let node = derived.node.or_else(|| {
@@ -296,7 +297,7 @@ impl Teller<'_> {
 }
 
 impl Story {
-    /// The finding in lines for people.
+    /// Formats the report as human-readable lines.
     pub fn lines(&self) -> Vec<String> {
         let mut lines = Vec::new();
         let width = self.steps.iter().map(|step| step.does.chars().count()).max();
@@ -337,7 +338,7 @@ impl Story {
         lines
     }
 
-    /// The finding in JSON for programs.
+    /// Formats the report as JSON.
     pub fn to_json(&self) -> Json {
         let steps: Vec<Json> = self
             .steps
@@ -363,7 +364,8 @@ impl Story {
     }
 }
 
-/// The place from which the second text differs from the first, and for how many characters.
+/// Returns the offset and length, in characters, of the part of `second` that differs from `first`,
+/// or `None` if they are equal.
 fn difference(one: &str, other: &str) -> Option<(usize, usize)> {
     let (one, other): (Vec<char>, Vec<char>) = (one.chars().collect(), other.chars().collect());
     if one == other {

@@ -1,5 +1,5 @@
-//! Tests what trials find and what they accept: lawful modules converge, and each of these mistakes
-//! is found and described with few writes.
+//! Tests of the module simulation: lawful modules converge, and typical merge bugs are detected and
+//! shrunk to a few writes.
 
 use std::rc::Rc;
 use std::sync::Arc;
@@ -15,9 +15,9 @@ use crate::protocol::effect::{GuestReply, GuestRequest, GuestSibling, View};
 use crate::reconcile::native::{COUNTER, NativeGuests};
 use crate::reconcile::wasm::{Sandbox, SandboxLimits};
 
-/// How long a cluster lives here: unlawful modules are found sooner.
+/// Simulated duration of a round in these tests, long enough to expose an unlawful module.
 const LASTS_MS: u64 = 1_500;
-/// Within how many clusters a mistake must show.
+/// A merge bug must be detected within this many seeds.
 const SEEDS: u64 = 6;
 
 struct Native<F>(F);
@@ -47,7 +47,7 @@ fn native(
     }
 }
 
-/// A reconciler that folds two or more siblings with this function.
+/// Builds a reconciler that merges two or more siblings with the given function.
 fn folding(fold: impl Fn(&[GuestSibling]) -> Option<Vec<u8>> + 'static) -> Subject {
     native(ModuleKind::Reconciler, Digest::of(b"mistake"), &["1", "2", "3", "10"], move |request| {
         GuestReply::Done {
@@ -65,7 +65,7 @@ fn numbers(siblings: &[GuestSibling]) -> Vec<i64> {
     values.map(|value| String::from_utf8_lossy(value).parse().expect("a number")).collect()
 }
 
-/// Plays clusters until one fails, and reduces the finding.
+/// Runs rounds until one fails, and returns the shrunk counterexample. Panics if none fails.
 fn found(subject: &Subject) -> (ClusterPlan, Played, Story) {
     for seed in 0..SEEDS {
         let plan = ClusterPlan::of_seed(seed, 3, LASTS_MS);
@@ -92,7 +92,7 @@ fn diverges(subject: &Subject, laws: &[&str], most_writes: usize) {
         panic!("two paths: {story:?}");
     };
     assert_ne!(one.gave, other.gave);
-    // The same run gives the same description.
+    // Replaying the plan must produce an identical report.
     let again = super::tell::story(subject, &play(subject, plan), plan.nodes);
     assert_eq!(again, Some(story));
 }
@@ -111,7 +111,7 @@ fn converges(subject: &Subject, seeds: std::ops::Range<u64>, lasts_ms: u64) {
     }
 }
 
-/// Returns a lawful reconciler: the union of lines.
+/// Returns a lawful reconciler that merges values into the union of their lines.
 fn lawful_lines() -> Subject {
     native(
         ModuleKind::Reconciler,
@@ -240,7 +240,7 @@ fn the_built_ins_converge_in_the_real_sandbox() {
     }
 }
 
-/// The module joins the values into one text unless they ask for something else.
+/// The `misbehave` test module concatenates its inputs by default, which is not idempotent.
 #[test]
 fn an_unlawful_module_diverges_in_the_real_sandbox() {
     let sandbox = Arc::new(Sandbox::new(SandboxLimits::default(), None).unwrap());

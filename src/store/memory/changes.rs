@@ -1,4 +1,4 @@
-//! Lists the items that changed, with the same answers as the SQLite store.
+//! The in-memory change log, which behaves like that of the SQLite store.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,24 +13,24 @@ use crate::{PLACES_A_TURN, TURNS};
 
 type Heads = [u64; FILES as usize];
 
-/// Where two logs agreed on a partition: by partition, class, the other log and its number. The
-/// values are this log's own number and the period of the note.
+/// Log positions at which this replica and a peer had the same data. Maps (partition, replication
+/// factor, peer log id, peer sequence) to (local sequence, period recorded).
 type Places = BTreeMap<(Partition, Class, u64, u64), (u64, u64)>;
 
-/// The changes of a store.
+/// The change log of an in-memory store.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Changes {
-    /// The last number that each file gave.
+    /// The last sequence number assigned in each file.
     heads: Heads,
-    /// For each table whose changes are kept: at some times, the last change in each file. All
-    /// changes after the first of these entries are kept.
+    /// For each logged table, the start time of each retention period and each file's last sequence
+    /// number then. All changes after the first entry are retained.
     turns: BTreeMap<TableId, VecDeque<(u64, Heads)>>,
     by_number: BTreeMap<(TableId, u32, u64), (Partition, ItemKey, StateHash)>,
     agreed: Places,
 }
 
 impl Changes {
-    /// Notes a change, if the table keeps them.
+    /// Appends a change to the log. Returns `None` if the table has no change feed.
     pub fn log(
         &mut self,
         partition: Partition,
@@ -51,7 +51,7 @@ impl Changes {
         Some(Logged { sequence, ends })
     }
 
-    /// Replaces what this file holds by what the file holds in `other`.
+    /// Replaces the log of one simulated file with its contents in `other`.
     pub fn take_file(&mut self, file: u32, other: &Changes) {
         self.heads[file as usize] = other.heads[file as usize];
         self.by_number.retain(|(_, of, _), _| *of != file);
@@ -69,19 +69,20 @@ impl Changes {
         let is_kept = |table: &TableId| retention.tables.iter().any(|(kept, _)| kept == table);
         self.turns.retain(|table, _| is_kept(table));
         self.by_number.retain(|(table, ..), _| is_kept(table));
-        // A store that never had a row has missed nothing.
+        // A store that never held a row has missed no changes, so its log is complete from time 0.
         let is_fresh = is_empty && self.heads == Heads::default();
         let begun_us = if is_fresh { 0 } else { retention.now_us };
         if retention.begins {
-            // The turns of all files lie in the first one, and may be ahead of another after a power loss.
+            // The periods of all files are stored in the first file, so after a power loss they may
+            // be ahead of another file's sequence.
             let turns = self.turns.values().flatten().flat_map(|(_, heads)| *heads);
             let least = turns.fold(retention.now_us, u64::max);
             self.heads = self.heads.map(|head| head.max(least));
         }
         for &(table, for_us) in &retention.tables {
             if !self.turns.contains_key(&table) {
-                // A reader that read the table's changes in an earlier period of keeping them is
-                // behind this number.
+                // Skip a sequence number, so that cursors from before the change feed was
+                // re-enabled are detected as too old.
                 self.heads.iter_mut().for_each(|head| *head += 1);
                 let begun = VecDeque::from([(begun_us, self.heads)]);
                 self.turns.insert(table, begun);
@@ -122,8 +123,8 @@ impl Changes {
         self.agreed.retain(|_, (_, at)| at.saturating_add(TURNS + 1) >= period);
     }
 
-    /// The numbers after which a reader goes on; none if some of the changes since then are not
-    /// kept.
+    /// Returns the sequence number in each file after which a reader resumes, or `None` if some
+    /// changes after its cursor are not retained.
     fn begin(&self, ask: &Ask, class: Class, log: u64) -> Option<Heads> {
         let (since_us, floor) = self.turns.get(&ask.table)?.front()?;
         let reached = match &ask.from {
@@ -191,7 +192,7 @@ impl Snapshot {
                         *damaged += 1;
                         continue;
                     }
-                    // The item has changed since, and comes later.
+                    // The item was changed again, so a later log entry reports it.
                     Some(kept) if kept.state != *state => continue,
                     Some(kept) => (kept.state, kept.row.set.clone()),
                 };

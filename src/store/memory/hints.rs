@@ -1,4 +1,4 @@
-//! Hints of the store in memory.
+//! Hint storage of the in-memory store.
 
 use std::collections::BTreeMap;
 
@@ -68,8 +68,8 @@ impl Snapshot {
         next.is_some_and(|((p, k, _), _)| (p, k) == (partition, key))
     }
 
-    /// A hint whose row is damaged is skipped and stays: the item is neither delivered nor
-    /// forgotten.
+    /// Returns up to `limit` hints for `target`. Hints for corrupt rows are skipped but not
+    /// deleted.
     pub(super) fn hints_for(&self, target: NodeId, limit: usize, damaged: &mut u64) -> Vec<Hint> {
         let hints = self.hints.iter().filter(|(_, hint)| hint.0 == target);
         let sound = hints.filter_map(|(&sequence, (_, partition, key))| {

@@ -1,5 +1,5 @@
-//! Keeps the keys of writes that items' contexts have dropped, with the same answers as the SQLite
-//! store.
+//! In-memory storage of the idempotency keys evicted from items' causal contexts. Behaves like that
+//! of the SQLite store.
 
 use std::collections::BTreeMap;
 
@@ -9,16 +9,16 @@ use crate::protocol::id::Partition;
 use crate::protocol::older::{OlderKey, TURNS, is_wanted, knowing};
 use crate::protocol::once::Once;
 
-/// The keys, by the turn in which they were dropped.
+/// Evicted idempotency keys, grouped by the generation in which they were evicted.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct OlderKeys {
     turn: u64,
-    /// When each write was made, by its turn, partition, key and request.
+    /// The time of each write, by (generation, partition, idempotency key hash, request hash).
     written_at_us: BTreeMap<(u64, Partition, u64, u64), u64>,
 }
 
 impl OlderKeys {
-    /// The known ones among these keys.
+    /// Returns the retained records for the given idempotency keys.
     pub fn find(&self, partition: Partition, keys: &[u64]) -> Vec<OlderKey> {
         if keys.is_empty() {
             return Vec::new();
@@ -37,7 +37,7 @@ impl OlderKeys {
         older.collect()
     }
 
-    /// Keeps these keys.
+    /// Stores evicted keys in the current generation.
     pub fn keep(&mut self, partition: Partition, keys: &[OlderKey]) {
         for key in keys {
             let of = (self.turn, partition, key.once.key(), key.once.request());
@@ -45,14 +45,14 @@ impl OlderKeys {
         }
     }
 
-    /// Begins a turn, and forgets those whose turns are over.
+    /// Starts a new generation and drops the keys of expired generations.
     pub fn begin_turn(&mut self) {
         self.turn += 1;
         let first = self.turn.saturating_sub(TURNS);
         self.written_at_us.retain(|(turn, ..), _| *turn >= first);
     }
 
-    /// Replaces what this file holds by what the file holds in `other`.
+    /// Replaces the keys of one simulated file with its contents in `other`.
     pub fn take_file(&mut self, file: u32, other: &OlderKeys) {
         let is_there = |partition: Partition| file_of(partition) == file;
         self.written_at_us.retain(|(_, of, ..), _| !is_there(*of));
@@ -63,7 +63,8 @@ impl OlderKeys {
 }
 
 impl Snapshot {
-    /// Reads a row for an attempt of a write, with what the store knows of its key.
+    /// Reads a row for a write attempt, together with any evicted record of the write's idempotency
+    /// key.
     pub(super) fn recall(
         &self,
         partition: Partition,

@@ -1,4 +1,4 @@
-//! What the store in memory keeps for strict tables.
+//! Strict-table storage of the in-memory store: Raft logs, items and deduplication tables.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Bound;
@@ -16,7 +16,7 @@ use crate::protocol::strict::storage::{
 };
 use crate::strict::{Group, size_bytes, unknown};
 
-/// Everything that is stored for strict tables.
+/// In-memory storage for all Raft groups of a node.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Strict {
     pub life: u64,
@@ -24,16 +24,16 @@ pub struct Strict {
     groups: BTreeMap<Partition, Kin>,
 }
 
-/// A group with all that belongs to it.
+/// The Raft state, log, items, deduplication table and change records of one Raft group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Kin {
     group: Group,
-    /// The index of the first entry in `log`, or of the next one.
+    /// Index of the first entry in `log`, or of the next entry to append if `log` is empty.
     first: Index,
     log: VecDeque<Arc<Entry>>,
     items: BTreeMap<ItemKey, Item>,
     answers: BTreeMap<Name, Answer>,
-    /// Items whose rows cannot be read.
+    /// Keys of the items whose rows are simulated as corrupt.
     damaged: BTreeSet<ItemKey>,
     notes: Notes,
 }
@@ -43,7 +43,7 @@ impl Kin {
         self.first + self.log.len() as Index - 1
     }
 
-    /// Takes over what was copied from another member.
+    /// Installs a snapshot chunk received from another member of the Raft group.
     fn copy(&mut self, copied: &Copied) {
         self.group.copy(copied);
         if let Some((state, keeps)) = &copied.state {
@@ -65,7 +65,7 @@ impl Kin {
         self.answers.extend(answers.map(|answer| (answer.name, answer)));
     }
 
-    /// A part of the items or answers, see `StrictRequest::Page`.
+    /// Reads one snapshot page of items or deduplicated responses, starting at `from`.
     fn page(&self, from: &Mark, max_bytes: usize) -> Result<Page, StoreError> {
         let mut page = Page {
             state: self.group.state.clone(),
@@ -95,7 +95,8 @@ impl Kin {
             }
             Mark::State => {}
             Mark::Answers { after } => {
-                // Each name is counted from 1, so that 0 is before all of them.
+                // A position is the request id plus 1, so that position 0 precedes every request
+                // id.
                 let place = |name: &Name| u128::from_be_bytes(name.0).saturating_add(1);
                 let rest = self.answers.range(Name(after.to_be_bytes())..);
                 let mut rest = rest.filter(|(name, _)| place(name) > *after).peekable();
@@ -178,17 +179,18 @@ impl Kin {
 }
 
 impl Strict {
-    /// A store that has nothing yet.
+    /// Creates an empty store with the given store id.
     pub fn new(life: u64) -> Self {
         Strict { life, ..Strict::default() }
     }
 
-    /// Whether a request changes something.
+    /// Returns whether the request modifies the store.
     pub fn is_change(request: &StrictRequest) -> bool {
         matches!(request, StrictRequest::Note { .. } | StrictRequest::Commit(_))
     }
 
-    /// All that a node needs when it starts.
+    /// Returns the persisted state that a node loads at startup: store id, bootstrap record and
+    /// Raft groups.
     pub fn kept(&self) -> Kept {
         let groups = self.groups.iter().map(|(partition, kin)| {
             let applied = kin.group.state.applied.0;
@@ -203,7 +205,7 @@ impl Strict {
         self.groups.get(&group).ok_or_else(|| unknown(group))
     }
 
-    /// The items that end next, from this time on.
+    /// Returns up to `limit` items that expire at or after `from_us`, earliest first.
     fn ends(&self, from_us: u64, limit: usize) -> Vec<(u64, Partition, ItemKey)> {
         let items = self.groups.iter().flat_map(|(group, kin)| {
             let items = kin.items.iter();
@@ -268,7 +270,8 @@ impl Strict {
         }
     }
 
-    /// Makes an item's row unreadable until it is written again; false when there is none.
+    /// Simulates corruption: the item's row is unreadable until it is overwritten. Returns false if
+    /// the item does not exist.
     pub fn damage(&mut self, group: Partition, key: &ItemKey) -> bool {
         let kin = self.groups.get_mut(&group);
         let kin = kin.filter(|kin| kin.items.contains_key(key));

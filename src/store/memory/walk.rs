@@ -1,4 +1,5 @@
-//! Reads many rows of a partition at once, with the same answers as the SQLite store.
+//! Multi-row reads of the in-memory store (Merkle leaves, scans, batch gets). Results match the
+//! SQLite store.
 
 use std::collections::BTreeSet;
 use std::ops::Bound;
@@ -28,7 +29,8 @@ fn leaf(key: &ItemKey, kept: &Kept, damaged: &mut u64) -> Leaf {
 }
 
 impl Snapshot {
-    /// How many bytes the heaviest row of these items has; 0 if all are light.
+    /// Returns the size in bytes of the largest row whose key matches, or 0 if none reaches the
+    /// large-row threshold.
     pub(super) fn heaviest(&self, is_one: impl Fn(&ItemKey) -> bool) -> u64 {
         let rows = self.rows.iter().filter(|((_, key), _)| is_one(key));
         let bytes = rows.map(|(_, kept)| value_bytes(&kept.row.set));
@@ -43,7 +45,7 @@ impl Snapshot {
     ) -> impl Iterator<Item = (&ItemKey, &Kept)> {
         let first = match after {
             Some(after) => Bound::Excluded((partition, after)),
-            // The smallest possible key.
+            // Start at the smallest possible key of the partition.
             None => Bound::Included((partition, ItemKey::new(TableId(0), b"\0", None))),
         };
         let rows = self.rows.range((first, Bound::Unbounded));

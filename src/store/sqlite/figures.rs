@@ -1,4 +1,4 @@
-//! Counts and measures what a store does.
+//! Collects the store's statistics: queue depths, commit counters and disk usage.
 
 use std::sync::atomic::Ordering;
 
@@ -7,7 +7,7 @@ use super::files::file;
 use crate::Figures;
 
 impl SqliteStore {
-    /// What the store has done and how much waits.
+    /// Returns the current statistics, including those of the nested store for strict tables.
     pub(super) fn measured(&self) -> Figures {
         let shared = &self.shared;
         let mut figures = Figures {
@@ -20,7 +20,7 @@ impl SqliteStore {
             room_bytes: shared.room_bytes.iter().map(|room| room.load(Ordering::Relaxed)).sum(),
             log_bytes: (0..shared.files)
                 .map(|number| file::log_path(&self.data_dir, number))
-                // A closed store has no logs.
+                // The WAL files do not exist once the store is closed.
                 .map(|log| std::fs::metadata(log).map_or(0, |log| log.len()))
                 .sum(),
             file_bytes: (0..shared.files)
@@ -44,7 +44,7 @@ impl SqliteStore {
     }
 }
 
-/// Adds the figures of another store on the same disk.
+/// Adds the statistics of another store on the same disk. Disk size and free space are not summed.
 fn add(figures: &mut Figures, other: &Figures) {
     let Figures {
         write_queue_depth,

@@ -1,9 +1,11 @@
-//! Remembers which rows are heavy, and their sizes.
+//! Tracks the sizes of large rows in memory.
 //!
-//! A node has room for few heavy items at a time, and must know their sizes before it reads them.
-//! Promises: every row that was written or read since the store was opened is known, and after each
-//! start all rows are read, for the trees; stores without heavy rows pay nothing. Not promised:
-//! that a size is still right, since the row may have changed since it was read.
+//! A node limits the memory used by large items in flight, so it needs their sizes before reading
+//! them.
+//!
+//! Guarantees: covers every row written or read since the store was opened, and the Merkle tree
+//! rebuild reads all rows at startup. There is no overhead without large rows. A size may be stale
+//! if the row changed after it was read.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
@@ -15,19 +17,19 @@ use foldhash::quality::RandomState;
 use crate::HEAVY_BYTES;
 use crate::protocol::id::{ItemKey, TableId};
 
-/// How many rows may be known, at some 32 bytes each: rows of 256 GiB at least. Further ones count
-/// as light.
+/// Maximum number of large rows tracked, at about 32 bytes each. Covers at least 256 GiB of data;
+/// further rows are treated as small.
 const MAX_KNOWN: usize = 1 << 18;
 
-/// The heavy rows of a table.
+/// The sizes of one table's large rows.
 #[derive(Default)]
 struct Rows {
-    /// Their sizes, by the hashes of their keys.
+    /// Row size in bytes, by hash of the item key.
     bytes: HashMap<u64, u64>,
     most: u64,
 }
 
-/// The heavy rows of a store.
+/// The sizes of the store's large rows, by table.
 #[derive(Default)]
 pub struct Heavy {
     hasher: RandomState,
@@ -36,14 +38,14 @@ pub struct Heavy {
 }
 
 impl Heavy {
-    /// Notes the size of a row that was read.
+    /// Records the size of a row that was read, if the row is large.
     pub fn found(&self, key: &ItemKey, bytes: usize) {
         if bytes >= HEAVY_BYTES {
             self.set(key, bytes);
         }
     }
 
-    /// Notes the size of a row that was written; 0 if it was removed.
+    /// Records the size of a row that was written. Pass 0 for a deleted row.
     pub fn set(&self, key: &ItemKey, bytes: usize) {
         let known = self.known.load(Ordering::Relaxed);
         let is_heavy = bytes >= HEAVY_BYTES;
@@ -84,7 +86,7 @@ impl Heavy {
         tables.get(&table).map(look).unwrap_or_default()
     }
 
-    /// How many bytes an item's row has; 0 if it is light, or not known.
+    /// Returns the size of an item's row, or 0 if the row is small or not tracked.
     pub fn weight(&self, key: &ItemKey) -> u64 {
         self.of(key.table(), |rows| {
             let item = self.hasher.hash_one(key.as_bytes());
@@ -92,14 +94,14 @@ impl Heavy {
         })
     }
 
-    /// The size of the heaviest row of a table.
+    /// Returns the size of the table's largest row, or 0 if it has no large rows.
     pub fn heaviest(&self, table: TableId) -> u64 {
         self.of(table, |rows| rows.most)
     }
 }
 
 impl Rows {
-    /// Called when a row of this size has become lighter, or was removed.
+    /// Updates the maximum after a row of `old_bytes` shrank or was deleted.
     fn forget(&mut self, before: u64) {
         if before == self.most {
             self.most = self.bytes.values().copied().max().unwrap_or_default();

@@ -1,23 +1,24 @@
-//! The store in SQLite files.
+//! SQLite-backed implementation of [`Store`].
 //!
-//! Promises, beside those of [`Store`]: partitions are spread over several files. Each file has one
-//! writing thread that gathers waiting changes into one transaction (writer.rs), while a few
-//! threads read beside them (reader.rs). Under [`Durability::Commit`] an answered change survives
-//! power loss; under [`Durability::Os`] it survives the end of the process, and a store that may
-//! have lost commits has a new incarnation when it is opened. One process at a time holds a data
-//! directory. Queues are bounded.
+//! Partitions are spread over several database files. Each file has one writer thread, which
+//! batches queued writes into one transaction (group commit). A few reader threads run concurrently
+//! with the writers.
 //!
-//! Order: changes of one item take effect as they were submitted. A read sees every change that was
-//! answered before the read was submitted. Of a change that is not answered yet it may see the
-//! outcome or not, but never a part of it, and never without the changes before it. Changes of one
-//! partition are answered in the order in which they were made, and so are the requests that take
-//! their turn among them (`Derive`, `CountHintsOf`): the file's writer does both (writer.rs).
-//! Requests that read many rows out of turn (`Leaves`, `ReadMany`, `Scan`) have a thread of their
-//! own, so that no client's read waits behind them.
+//! Guarantees, in addition to those of [`Store`]: with [`Durability::Commit`], an acknowledged
+//! write survives power loss. With [`Durability::Os`] it survives a process crash, and a store that
+//! may have lost commits gets a new incarnation when it is opened. Only one process can open a data
+//! directory at a time. All queues are bounded.
 //!
-//! Not promised: one transaction over several files. Nor that damage to SQLite's own pages is
-//! always noticed when a row is read: rows carry a checksum, the pages of the index do not, and the
-//! store may not find a key whose index page is damaged until the rows are next derived (walk.rs).
+//! Ordering: writes to one item are applied in submission order. A read sees every write
+//! acknowledged before the read was submitted. It may also see an unacknowledged write, but never
+//! partially and never without the preceding writes. Writes to one partition are acknowledged in
+//! the order applied. The reads that must be ordered with them (Merkle tree rebuilds, per-partition
+//! hint counts) also run on the writer thread. Other bulk reads (Merkle leaves, batch gets, scans)
+//! have a dedicated thread, so that they do not delay client reads.
+//!
+//! Not guaranteed: transactions across files, or detection of every corrupt SQLite page on read.
+//! Rows have a checksum but index pages do not, so a key on a corrupt index page may appear absent
+//! until the next Merkle tree rebuild.
 
 mod figures;
 mod files;
@@ -69,15 +70,15 @@ use crate::protocol::id::{ItemKey, Partition, TableId};
 use crate::protocol::replica::Row;
 use crate::protocol::strict::storage::{Kept, StrictRequest};
 
-/// How many threads read. There are several, so that a read that waits for the disk does not hold
-/// up those that need not.
+/// Number of reader threads. With more than one, a read that blocks on disk I/O does not delay
+/// cached reads.
 const READERS: usize = 2;
 
-/// How many requests that read many rows may wait for the thread that serves them.
+/// Capacity of the queue that feeds the bulk read thread.
 const MAX_QUEUED_SURVEYS: usize = 256;
 
-/// Holds a [`Done`], and calls it with an error if it is dropped before it was called: even a
-/// thread that panics answers.
+/// Wraps a request's completion callback. If dropped unused, it calls the callback with an error,
+/// so that the caller gets a response even when a store thread panics.
 pub(crate) struct Answer(Option<Done>);
 
 impl Answer {
@@ -100,9 +101,9 @@ fn closed() -> StoreError {
     StoreError::Io("the store is closed".into())
 }
 
-/// What the store's threads share.
+/// State shared by the store's reader and writer threads.
 pub(crate) struct Shared {
-    /// How many files there are.
+    /// Number of database files.
     files: u32,
     incarnation: AtomicU64,
     commits: AtomicU64,
@@ -115,18 +116,18 @@ pub(crate) struct Shared {
     states: States,
     heavy: Heavy,
     disk: Disk,
-    /// By file.
+    /// Per database file: the recently inserted rows that are not in the on-disk key index yet.
     unfiled: Vec<Unfiled>,
-    /// By file: the number of the last committed change.
+    /// Per database file: the change log sequence number of the last committed write.
     last_changes: Vec<AtomicU64>,
-    /// By file: the present turn of its older keys, see older.rs.
+    /// Per database file: the current generation of its table of evicted idempotency keys.
     older_turns: Vec<AtomicU64>,
-    /// By file: see [`Figures::room_bytes`].
+    /// Per database file: the bytes in free pages, which new writes can reuse.
     room_bytes: Vec<AtomicU64>,
     replaced: AtomicBool,
-    /// What strict groups remember of requests.
+    /// Request deduplication table of the Raft groups.
     answers: Answers,
-    /// Held while the store is open: locks the directory.
+    /// Lock file of the data directory, held while the store is open.
     lock: Mutex<Option<File>>,
 }
 
@@ -154,7 +155,7 @@ impl Shared {
     }
 }
 
-/// The file that holds a partition.
+/// Returns the index of the database file that stores `partition`.
 pub(crate) fn file_of(partition: Partition, files: usize) -> u32 {
     partition.0 % files as u32
 }
@@ -162,27 +163,27 @@ pub(crate) fn file_of(partition: Partition, files: usize) -> u32 {
 struct Threads {
     readers: Vec<JoinHandle<()>>,
     writers: Vec<JoinHandle<Option<Database>>>,
-    /// Ends after the writers.
+    /// The WAL checkpoint thread, which exits after the writer threads.
     checkpointer: Option<JoinHandle<()>>,
 }
 
-/// A store in SQLite files.
+/// A [`Store`] backed by SQLite database files.
 pub struct SqliteStore {
     data_dir: PathBuf,
     shared: Arc<Shared>,
-    /// By file.
+    /// One write queue per database file.
     changes: Vec<Arc<Queue<Job>>>,
     queries: Arc<Queue<Query>>,
-    /// Queries that read many rows.
+    /// Queue of background multi-row reads, served by a dedicated thread.
     surveys: Arc<Queue<Query>>,
     here: Arc<Here>,
-    /// The part for strict tables. The store in that part has none itself.
+    /// The nested store for strict tables. Always empty in the nested store itself.
     strict: Strict,
     threads: Mutex<Option<Threads>>,
 }
 
 impl SqliteStore {
-    /// Opens the store in `options.data_dir`, or makes one there.
+    /// Opens the store in `options.data_dir`, creating it if it does not exist.
     pub fn open(options: Options) -> Result<Arc<Self>, OpenError> {
         SqliteStore::open_one(options, Kind::Usual)
     }
@@ -297,7 +298,8 @@ impl SqliteStore {
         Ok(store)
     }
 
-    /// Starts the threads. If one cannot be started, dropping the store ends the others.
+    /// Spawns the reader, writer and checkpoint threads. If a spawn fails, dropping the store stops
+    /// the others.
     fn start(
         &self,
         readers: Vec<Reader>,
@@ -334,8 +336,8 @@ impl SqliteStore {
         self.threads.lock().expect("no code panics under this lock")
     }
 
-    /// All rows of a partition, in the order of table, partition key and sort key. Blocks and holds
-    /// them all in memory: for checks and repair, not for serving.
+    /// Returns all rows of a partition, ordered by table, partition key and sort key. Blocks and
+    /// loads them all into memory, so use it only for checks and repair.
     pub fn scan(&self, partition: Partition) -> Result<Vec<(ItemKey, Row)>, StoreError> {
         let file = file_of(partition, self.changes.len());
         let connection =
@@ -344,15 +346,17 @@ impl SqliteStore {
         reader::scan(&connection, partition)
     }
 
-    /// Whether the store has lost items that it once held (a file was beyond repair and was
-    /// replaced, or commits were lost with a damaged log), in this run or an earlier one, and has
-    /// not been filled again. Until then it answers "absent" for lost items, so the node has to be
-    /// filled like one whose disk was wiped. If file 0 was lost, so were the node's records.
+    /// Returns whether the store has lost items, in this run or an earlier one, and has not been
+    /// rebuilt from peers since. Items are lost when a corrupt file is replaced or a corrupt WAL
+    /// drops commits.
+    ///
+    /// Lost items read as absent, so the node must be rebuilt as if its disk had been wiped. If
+    /// file 0 was lost, the node's metadata records are lost too.
     pub fn was_replaced(&self) -> bool {
         self.shared.replaced.load(Ordering::SeqCst)
     }
 
-    /// Notes that the peers have filled the store again. Blocks.
+    /// Durably records that the rebuild from peers has finished. Blocks until the commit.
     pub fn refilled(&self) -> Result<(), StoreError> {
         self.set_number(REFILLED)?;
         self.shared.replaced.store(false, Ordering::SeqCst);
@@ -423,9 +427,9 @@ impl SqliteStore {
         }
     }
 
-    /// Passes the hints to the writer of their file.
+    /// Queues the deletion of delivered hints. Fails unless they are all in the same database file.
     fn drop_hints(&self, mut hints: Vec<Delivered>, done: Done) {
-        // An id that names another file than its item's belongs to no hint.
+        // Ignore invalid hint ids: a hint is always stored in the same file as its item.
         let files = self.changes.len();
         hints.retain(|(id, partition, ..)| id.file == file_of(*partition, files));
         let Some(file) = hints.first().map(|hint| hint.0.file) else {
@@ -439,11 +443,10 @@ impl SqliteStore {
         self.change(file, Change::DropHints(hints), done);
     }
 
-    /// Lets the threads finish the waiting requests and end.
+    /// Closes the queues and waits for the threads to finish the queued requests.
     ///
-    /// With `clean`, the logs of all files are emptied and the end is marked as clean. When this
-    /// runs on a thread of the store, which cannot wait for itself, the threads are only told to
-    /// end.
+    /// With `clean`, also truncates every WAL and records a clean shutdown. When called on one of
+    /// the store's own threads, which cannot join itself, it only signals the threads to stop.
     fn end(&self, clean: bool) {
         self.strict.end(clean);
         let Some(threads) = self.threads().take() else {
@@ -487,8 +490,8 @@ impl SqliteStore {
     }
 }
 
-/// Empties the queue of a thread that ends by a panic, so that waiting callers are answered and no
-/// further requests are queued.
+/// Closes and drains a thread's queue if the thread panics, so that queued requests fail and new
+/// ones are rejected.
 struct Leaving<T>(Arc<Queue<T>>);
 
 impl<T> Drop for Leaving<T> {

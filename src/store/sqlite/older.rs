@@ -1,17 +1,15 @@
-//! Keeps the keys of writes that items' contexts have dropped ([`older`](crate::protocol::older)),
-//! in a table of their own:
+//! Stores the idempotency keys that were evicted from items' causal contexts:
 //!
 //! ```text
-//! older_keys(turn, key, request, at_us)  a key, what it asked and when, by the turn in which it
-//!                                        was let go
+//! older_keys(turn, key, request, at_us)  generation, key hash, request hash, write time
 //! ```
 //!
-//! A file gets the table when it first needs it. Release 0.2 ignores the table and does no harm:
-//! keys that contexts drop under 0.2 are lost, as always there.
+//! The table is created on first use. Release 0.2 safely ignores it and simply discards the keys
+//! that it evicts.
 //!
-//! Promises: keys are stored in the commit of the change that dropped them; each file holds at most
-//! [`MAX_A_TURN`] of a turn. When more come, the turn ends early, and the log says so: keys are
-//! kept for a shorter time then.
+//! Guarantees: a key is stored in the same commit as the write that evicted it. Each file holds at
+//! most [`MAX_KEYS_PER_GENERATION`] keys per generation. Beyond that, the next generation starts
+//! early and a warning is logged, because retention becomes shorter.
 
 use rusqlite::{Connection, OptionalExtension};
 
@@ -20,16 +18,15 @@ use super::writing::tools::{Kept, Tools};
 use crate::protocol::older::{OlderKey, TURNS};
 use crate::protocol::once::Once;
 
-/// How many keys of one turn a file may hold. Each takes some 40 bytes, so that all turns together
-/// come to 250 MB at most. This is enough for 7,000 writes a second during the whole time, each
-/// under a key and to an item with more keys than its context has room for.
+/// Maximum number of evicted idempotency keys per generation and file. At about 40 bytes per key,
+/// all generations total at most 250 MB. This sustains 7,000 evictions per second.
 const MAX_A_TURN: u64 = 1 << 21;
 
-/// How many keys are deleted at a time, once a second: this takes the file's writer some
-/// milliseconds, and is more than may come in that time.
+/// Number of expired keys deleted per batch, once a second. A batch takes the writer a few
+/// milliseconds and outpaces the supported insert rate.
 const MAX_FORGOTTEN: i64 = 8_192;
 
-/// The name of the number of the present turn.
+/// Name of the store property that holds the current generation of evicted idempotency keys.
 const TURN: &str = "older_keys_turn";
 
 const SCHEMA: &str = "
@@ -40,15 +37,16 @@ const SCHEMA: &str = "
         at_us INTEGER NOT NULL,
         PRIMARY KEY(turn, key, request)) WITHOUT ROWID";
 
-/// Finds a key in the turns that count. One more turn may have begun since the reader learned the
-/// number.
+/// Looks up an idempotency key in all retained generations. Includes the next generation, which may
+/// have started since the reader loaded the current one.
 pub const FIND: &str = "SELECT key, request, at_us FROM older_keys
     WHERE turn IN (?1 + 1, ?1, ?1 - 1, ?1 - 2) AND key = ?2";
 
 pub const KEEP: &str =
     "INSERT OR REPLACE INTO older_keys(turn, key, request, at_us) VALUES(?1, ?2, ?3, ?4)";
 
-/// The file's present turn; 0 where it has no such keys.
+/// Returns the file's current generation of evicted idempotency keys, or 0 if the table does not
+/// exist.
 pub fn turn(connection: &Connection) -> rusqlite::Result<u64> {
     let has_table = "SELECT 1 FROM sqlite_schema WHERE type = 'table' AND name = 'older_keys'";
     match connection.prepare(has_table)?.exists([])? {
@@ -57,7 +55,8 @@ pub fn turn(connection: &Connection) -> rusqlite::Result<u64> {
     }
 }
 
-/// The known ones among these keys, in a file that is in this turn.
+/// Returns the stored records for the given idempotency keys. `generation` is the file's current
+/// generation.
 pub fn find(
     statement: &mut rusqlite::Statement<'_>,
     turn: u64,
@@ -77,12 +76,12 @@ pub fn find(
     Ok(found)
 }
 
-/// What a file's writer knows of its keys.
+/// The writer thread's cached state of the table of evicted idempotency keys.
 #[derive(Clone, Copy, Debug)]
 pub struct OlderKeys {
-    /// The present turn; 0 where there are no keys.
+    /// The current generation, or 0 if no idempotency key has been evicted yet.
     pub turn: u64,
-    /// How many keys were dropped in this turn.
+    /// Number of idempotency keys evicted in the current generation.
     count: u64,
 }
 
@@ -108,7 +107,8 @@ impl OlderKeys {
     }
 }
 
-/// The writer's state, which is read from the file the first time, and after a failure.
+/// Returns the writer's cached generation and key count, loading them on first use and after a
+/// failure.
 fn known(tools: &mut Tools<'_>) -> rusqlite::Result<OlderKeys> {
     match tools.older {
         Some(known) => Ok(known),
@@ -116,7 +116,7 @@ fn known(tools: &mut Tools<'_>) -> rusqlite::Result<OlderKeys> {
     }
 }
 
-/// The known ones among these keys, for a writer.
+/// Looks up evicted idempotency keys on the writer's connection.
 pub fn look_up(tools: &mut Tools<'_>, keys: &[u64]) -> rusqlite::Result<Vec<OlderKey>> {
     match known(tools)?.turn {
         0 => Ok(Vec::new()),
@@ -124,7 +124,7 @@ pub fn look_up(tools: &mut Tools<'_>, keys: &[u64]) -> rusqlite::Result<Vec<Olde
     }
 }
 
-/// Keeps these keys, which a change has dropped.
+/// Stores the idempotency keys that a write evicted from an item's causal context.
 pub fn keep(tools: &mut Tools<'_>, keys: &[OlderKey]) -> rusqlite::Result<()> {
     let connection = tools.statements.connection;
     let mut known = known(tools)?;
@@ -153,8 +153,8 @@ pub fn keep(tools: &mut Tools<'_>, keys: &[OlderKey]) -> rusqlite::Result<()> {
     Ok(())
 }
 
-/// Begins a turn if it is time, and deletes some keys whose turns are over. Returns whether more
-/// are left to delete.
+/// Starts a new generation if `rotate` is set, and deletes one batch of keys from expired
+/// generations. Returns whether more remain.
 pub fn age(tools: &mut Tools<'_>, begins: bool) -> rusqlite::Result<bool> {
     let connection = tools.statements.connection;
     let mut known = known(tools)?;

@@ -1,14 +1,14 @@
-//! A bounded queue between the callers of the store and its threads.
+//! A bounded queue that passes requests to the store's threads.
 //!
-//! Promises: every accepted item is handed out once, in order, also after the queue was closed;
-//! pushing never waits. The queue is bounded by count and by bytes, but when it is empty it accepts
-//! an item of any size, since a very large one could never be done otherwise.
+//! Guarantees: every accepted item is delivered exactly once and in order, even after the queue is
+//! closed. Pushing never blocks. Both the item count and the total size are bounded, but an empty
+//! queue accepts an item of any size, so that oversized requests can still run.
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard};
 use std::time::Duration;
 
-/// A bounded queue.
+/// A FIFO queue bounded by item count and total size.
 pub struct Queue<T> {
     inner: Mutex<Inner<T>>,
     ready: Condvar,
@@ -19,19 +19,19 @@ pub struct Queue<T> {
 struct Inner<T> {
     items: VecDeque<(T, usize)>,
     bytes: usize,
-    /// Threads that wait; a push that finds none saves a system call.
+    /// Number of blocked consumers. If it is zero, a push skips the wake-up system call.
     idle: usize,
     closed: bool,
 }
 
-/// Why the queue did not accept an item, which it gives back.
+/// The reason that a push was rejected. Contains the rejected item.
 pub enum Refused<T> {
     Full(T),
     Closed(T),
 }
 
 impl<T> Queue<T> {
-    /// A queue of at most `max_items` items and `max_bytes` bytes.
+    /// Creates a queue that holds at most `max_items` items and `max_bytes` bytes.
     pub fn new(max_items: usize, max_bytes: usize) -> Self {
         Queue {
             inner: Mutex::new(Inner { items: VecDeque::new(), bytes: 0, idle: 0, closed: false }),
@@ -45,7 +45,7 @@ impl<T> Queue<T> {
         self.inner.lock().expect("no code panics under this lock")
     }
 
-    /// Adds an item of about `bytes` bytes.
+    /// Enqueues an item whose approximate size is `bytes`. Fails if the queue is full or closed.
     pub fn push(&self, item: T, bytes: usize) -> Result<(), Refused<T>> {
         let mut inner = self.inner();
         if inner.closed {
@@ -66,8 +66,8 @@ impl<T> Queue<T> {
         Ok(())
     }
 
-    /// Waits until the queue has items, then moves up to `most` of them to the end of `into`. False
-    /// when the queue is closed and empty.
+    /// Blocks until the queue is non-empty, then appends up to `max_count` items to `batch`.
+    /// Returns false if the queue is closed and empty.
     pub fn take(&self, most: usize, into: &mut VecDeque<T>) -> bool {
         let mut inner = self.inner();
         while inner.items.is_empty() {
@@ -88,7 +88,8 @@ impl<T> Queue<T> {
         true
     }
 
-    /// Does the same, but waits no longer than this. False when no item came.
+    /// Waits up to `timeout` for items, then appends up to `max_count` of them to `batch`. Returns
+    /// false if none arrived.
     pub fn take_within(&self, patience: Duration, most: usize, into: &mut VecDeque<T>) -> bool {
         let mut inner = self.inner();
         if inner.items.is_empty() && !inner.closed {
@@ -102,18 +103,18 @@ impl<T> Queue<T> {
         has_items && self.take(most, into)
     }
 
-    /// How many items wait.
+    /// Returns the number of queued items.
     pub fn len(&self) -> usize {
         self.inner().items.len()
     }
 
-    /// Accepts no more items; those that wait are still handed out.
+    /// Rejects further pushes. Items that are already queued are still delivered.
     pub fn close(&self) {
         self.inner().closed = true;
         self.ready.notify_all();
     }
 
-    /// Closes the queue, and gives back the items that wait: for a thread that cannot go on.
+    /// Closes the queue and returns the queued items. Used when the consumer thread has failed.
     pub fn abandon(&self) -> VecDeque<(T, usize)> {
         let mut inner = self.inner();
         inner.closed = true;

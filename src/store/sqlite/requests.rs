@@ -1,8 +1,8 @@
-//! Sends each request to its queue.
+//! Routes each store request to the queue of the thread that executes it.
 //!
-//! Promises: changes, and requests that take their turn among them, go to the writer of their file;
-//! reads of one row, of hints and of pages for clients go to the reading threads; other reads of
-//! many rows go to the thread that does nothing else.
+//! Writes, and reads that must be ordered with them, go to the file's writer. Point reads, hint
+//! reads and client scans go to the reader threads. Other multi-row reads go to the bulk read
+//! thread.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,18 +17,18 @@ use crate::Done;
 use crate::protocol::changes::Reached;
 use crate::protocol::effect::{StoreError, StoreReply, StoreRequest, Stored};
 
-/// The answers of all files to one request, and the caller that waits for the last of them.
+/// Collects the per-file results of a write that was sent to every database file.
 struct Gathered {
     left: usize,
-    /// By file.
+    /// The count returned by each database file's writer.
     counts: Vec<u64>,
     failed: Option<StoreError>,
     answer: Option<Answer>,
 }
 
 impl SqliteStore {
-    /// Has each file make its change, and answers when all are done: with the reply that `reply`
-    /// makes from their counts, or with an error of one of them.
+    /// Sends one write to each database file. Once all have finished, responds with `build_reply`
+    /// applied to their counts, or with an error if any failed.
     fn change_all(
         &self,
         changes: impl Iterator<Item = Change>,
@@ -67,7 +67,7 @@ impl SqliteStore {
         }
     }
 
-    /// Hands a request to its queue.
+    /// Queues a request for the thread that executes it.
     pub(super) fn take(&self, request: StoreRequest, done: Done) {
         let files = self.changes.len();
         match request {
@@ -109,8 +109,8 @@ impl SqliteStore {
             }
             StoreRequest::PutMeta { name, bytes } => {
                 let done = unrecorded::noting(&self.data_dir, name, done);
-                // A node that lacks its last records passes for an older copy, and gives up its strict
-                // items: no loss of power may do that.
+                // With strict tables, always fsync metadata. If power loss left it stale, the node
+                // would appear restored from a backup and would discard its strict-table data.
                 let is_synced = self.strict.get().is_some();
                 self.change(0, Change::PutMeta { name, bytes, is_synced }, done);
             }
@@ -137,7 +137,7 @@ impl SqliteStore {
             StoreRequest::KeepChanges(retention) => {
                 if let Some(strict) = self.strict.get() {
                     let age = Change::Strict(StrictChange::Age(retention.clone()));
-                    // The next request does what this one may fail to do.
+                    // Errors are ignored, because the next retention request repeats this cleanup.
                     strict.change(0, age, Box::new(|_| {}));
                 }
                 let works = (0..files).map(|_| Change::Keep(retention.clone()));

@@ -1,5 +1,5 @@
-//! Tests of what only the SQLite store promises: damage, full disks, bounds, clean and unclean
-//! ends, and that an answer means a commit.
+//! SQLite-specific store tests: corruption, full disks, queue limits, clean and unclean shutdown,
+//! and durability.
 
 use std::path::Path;
 use std::sync::mpsc;
@@ -27,7 +27,7 @@ fn dir() -> TempDir {
 fn options(dir: &Path, files: u32, fresh_incarnation: u64) -> Options {
     Options {
         files: Some(files),
-        // This is so small that nearly every change files some rows.
+        // Use a tiny limit, so that nearly every write triggers deferred indexing.
         max_unfiled_rows: 3,
         ..Options::new(dir, fresh_incarnation)
     }
@@ -37,21 +37,21 @@ fn open(dir: &TempDir, files: u32) -> Arc<SqliteStore> {
     SqliteStore::open(options(dir.path(), files, 7)).expect("opens")
 }
 
-/// A second connection to a file of the store, as an operator's tool has it.
+/// Opens a separate connection to a database file, as an external tool would.
 fn tool(dir: &TempDir, file: u32) -> Connection {
     tool_at(dir.path(), file)
 }
 
 fn tool_at(dir: &Path, file: u32) -> Connection {
     let tool = Connection::open(file::path(dir, file)).expect("opens");
-    // On a slow machine a test is to wait for the lock rather than fail.
+    // Use a long lock timeout, so that tests do not fail on slow machines.
     let patience = std::time::Duration::from_secs(300);
     tool.busy_timeout(patience).expect("sets");
     tool
 }
 
 impl SqliteStore {
-    /// The store for strict tables, which must exist.
+    /// Returns the nested store for strict tables. Panics if there is none.
     pub fn strict_part(&self) -> &SqliteStore {
         self.strict.awaited().expect("there is one")
     }
@@ -69,14 +69,15 @@ impl SqliteStore {
         let update = "UPDATE items SET row = ?3 WHERE partition = ?1 AND key = ?2";
         let changed = tool.execute(update, (item.0, item.1, bytes));
         assert_eq!(changed, Ok(1));
-        // Damage shows only when the disk is read, so the state in memory has to go.
+        // Invalidate the cached hash and the open snapshots, so that the next read sees the
+        // corruption.
         self.shared.states.set(partition, key, None);
         self.here.ebb(file);
         self.here.flow(file);
     }
 }
 
-/// Submits a request without waiting for the answer.
+/// Submits a request and returns a receiver for its reply.
 fn begin(
     store: &SqliteStore,
     request: StoreRequest,
@@ -87,15 +88,15 @@ fn begin(
     receive
 }
 
-/// Holds the file's write lock, so that its writer gets no further.
+/// Takes the write lock of file 0, which blocks its writer until the connection is dropped.
 fn hold(dir: &TempDir) -> Connection {
     let tool = tool(dir, 0);
     tool.execute_batch("BEGIN IMMEDIATE").expect("locks");
     tool
 }
 
-/// Waits until the writer has taken all submitted changes, and so is stuck with them in a file
-/// whose lock is held.
+/// Waits until the writer has dequeued all submitted writes. If the write lock is held, the writer
+/// then blocks on them.
 fn until_taken(store: &SqliteStore) {
     while store.figures().write_queue_depth > 0 {
         std::thread::yield_now();
@@ -112,7 +113,7 @@ fn a_damaged_row_is_never_absent_and_harms_no_other() {
     assert!(matches!(read(&*store, 0, "a"), Err(StoreError::Corrupt(_))));
     assert_eq!(values(&*store, 0, "b"), ["two"]);
     assert!(matches!(store.scan(Partition(0)), Err(StoreError::Corrupt(_))));
-    // In one batch with the damaged item, other items are written and it is not.
+    // A write to the corrupt row fails without failing the other writes in its batch.
     let held = hold(&dir);
     let first = begin(&store, update(0, "c", write("three", 1), vec![]));
     until_taken(&store);
@@ -132,8 +133,8 @@ fn a_damaged_row_is_never_absent_and_harms_no_other() {
 fn a_change_that_sqlite_cannot_make_fails_alone() {
     let dir = dir();
     let store = open(&dir, 1);
-    // This trigger fails changes as a damaged page does; it leaves the transaction open and half
-    // done.
+    // Simulate a corrupt page with a trigger that fails the insert and leaves the transaction
+    // partly applied.
     let name = key("bad");
     let name = name.as_bytes().iter().map(|byte| format!("{byte:02x}"));
     let spoil = format!(
@@ -168,7 +169,7 @@ fn hints_come_from_all_files_in_turn() {
     let store = open(&dir, 3);
     let target = NodeId(2);
     for number in 0..12u32 {
-        // Three quarters of the items lie in file 0.
+        // Put most of the items in file 0.
         let partition = if number.is_multiple_of(4) { number / 4 % 3 } else { 0 };
         let name = format!("item {number}");
         ask(&*store, update(partition, &name, write("x", 1), vec![target])).expect("writes");
@@ -185,7 +186,8 @@ fn hints_come_from_all_files_in_turn() {
         let file = &mut drops[hint.id.file as usize];
         file.push((hint.id, hint.partition, hint.key, Some(row.set.hash())));
     }
-    // A request for several files could not be answered in each file's turn.
+    // Dropping hints of several files in one request is rejected, because one reply cannot be
+    // ordered with each file's writes.
     let mixed = drops.concat();
     let refused = ask(&*store, StoreRequest::DropHints { hints: mixed });
     assert!(matches!(refused, Err(StoreError::Io(_))), "{refused:?}");
@@ -243,7 +245,7 @@ fn a_full_disk_refuses_changes_and_serves_reads() {
     assert_eq!(error, StoreError::Full);
     assert_eq!(read(&*store, 0, &name), Ok(None));
     assert_eq!(values(&*store, 0, "item 0").len(), 1);
-    // The refused change left nothing behind, and making room helps.
+    // The rejected write left no hint behind, and it succeeds once space is freed.
     let listed = hints(&*store, NodeId(2), 999);
     assert!(listed.iter().all(|hint| hint.row.is_some()));
     let all = listed
@@ -274,7 +276,7 @@ fn a_store_that_was_closed_keeps_everything() {
             log.expect("is there").len() == 0
         }
     );
-    // Opening it with another number of files, or none, changes nothing.
+    // The configured file count is ignored when an existing store is opened.
     for files in [Some(1), None] {
         let store =
             SqliteStore::open(Options { files, ..Options::new(dir.path(), 99) }).expect("opens");
@@ -312,14 +314,14 @@ fn an_unclean_end_renews_the_incarnation_where_commits_may_be_lost() {
     assert_eq!(reopened(Os, false, Commit), 8);
 }
 
-/// Copies the files as a crash would leave them, log included.
+/// Copies the store's files, including the WALs, as a crash would leave them.
 fn copy(from: &TempDir) -> TempDir {
     let to = dir();
     copy_files(from.path(), to.path());
     to
 }
 
-/// Does the same with the files of one folder.
+/// Copies the files of one directory, except for subdirectories and WAL indexes.
 fn copy_files(from: &Path, to: &Path) {
     for entry in std::fs::read_dir(from).expect("lists") {
         let entry = entry.expect("an entry");
@@ -335,7 +337,7 @@ fn copy_files(from: &Path, to: &Path) {
 fn what_was_answered_is_in_the_files() {
     let dir = dir();
     let store = open(&dir, 2);
-    // There are enough rows that the log is moved into the database now and then.
+    // Write enough data to trigger WAL checkpoints.
     let value = "x".repeat(128 * 1024);
     let (send, receive) = mpsc::channel();
     let writer = {
@@ -355,9 +357,9 @@ fn what_was_answered_is_in_the_files() {
         while answered < at {
             answered = receive.recv().expect("writes go on");
         }
-        // While the copy is made, no commit happens and the log is not begun anew: a copy of
-        // changing files would be torn as no crash would tear them. Pages may still be moved from
-        // the log, which holds them until it begins anew.
+        // Hold the write locks to prevent commits and WAL restarts, which would tear the copy in
+        // ways that a crash cannot. Concurrent checkpoints are harmless, because their pages stay
+        // in the WAL.
         let held = [tool(&dir, 0), tool(&dir, 1)];
         for tool in &held {
             tool.execute_batch("BEGIN IMMEDIATE").expect("locks");
@@ -386,7 +388,7 @@ fn one_process_at_a_time() {
     assert!(matches!(second, Err(OpenError::InUse { .. })));
     store.close();
     assert!(SqliteStore::open(options(dir.path(), 1, 7)).is_ok());
-    // A store that is dropped without a close also releases the directory.
+    // Dropping a store without closing it also releases the directory lock.
     assert!(SqliteStore::open(options(dir.path(), 1, 7)).is_ok());
 }
 
@@ -461,7 +463,7 @@ fn a_commit_that_fails_breaks_the_file_off_and_is_told() {
     })
     .expect("opens");
     put(&*store, 0, "a", "one");
-    // A writer whose COMMIT fails: a deferred foreign key is checked there.
+    // Make COMMIT fail by violating a deferred foreign key constraint.
     let (send, receive) = mpsc::channel();
     let connection = Connection::open_in_memory().expect("opens");
     file::create(&connection, &[]).expect("makes");

@@ -1,24 +1,21 @@
-//! Rows that are missing in the index.
+//! In-memory index of the rows that are not in the on-disk key index yet.
 //!
-//! A new row lies at the end of the table, beside the others of its commit. Its place in the index
-//! depends on its key: each row has a page of its own there, which every commit would write and
-//! sync for the sake of some forty bytes. So the writer adds new rows to the index later, many at a
-//! time and in the order of their keys (*filing*), and until then memory holds their places. A
-//! [`Hand`] goes round through the keys, and the rows ahead of it are filed whenever there are more
-//! than [`Bounds`] allow: neighbours share pages. This is the idea of the log-structured merge tree
-//! (O'Neil and others, 1996), with one small level above a B-tree, and for keys only.
+//! New rows are appended to the table, so a commit's rows share pages. Their index entries are
+//! scattered by key, so each would cost a page write for about 40 bytes. The writer therefore
+//! defers indexing and keeps the row ids in memory. Whenever [`UnindexedLimits`] are exceeded, it
+//! indexes a batch of adjacent keys at an [`IndexingCursor`] that cycles through the key space.
+//! This is a log-structured merge tree (O'Neil et al., 1996) for keys only, with one memtable above
+//! a B-tree.
 //!
-//! Promises: every row is known to the index or here, and to exactly one of them once a transaction
-//! has ended, except for the moment in which a change becomes known. However the process ends,
-//! [`load`] finds the rows that the index lacks again, from the rows themselves, and reads no more
-//! than a few times the bounds: the number [`FILED_BELOW`] says below which id all rows are filed.
+//! Invariants: every row is in the on-disk index or in memory, and in both only while a commit is
+//! being published. After a crash, [`load`] recovers the unindexed rows from the table. It starts
+//! at the watermark [`INDEXED_BELOW_PROPERTY`], so it reads at most a few times the limits.
 //!
-//! Readers stay right in this way: they look up a row's place here first, and take the snapshot
-//! that they read, or check that it is fresh, after that. The writer adds new rows here before it
-//! answers, and removes filed ones only when no snapshot without their index entries counts as
-//! fresh any more (`Here::flow`). So a reader that does not find a row here finds it in the index,
-//! if it exists at all. A reader that finds it here, but not in the table, has a snapshot that is
-//! older than the row, and goes by the index.
+//! Reader protocol: look the key up in memory first, then open or validate the snapshot. The writer
+//! adds new rows before acknowledging them, and evicts indexed rows only after invalidating older
+//! snapshots (`InlineReaders::advance_epoch`). So an existing row that is not found in memory is
+//! found in the index. If a row is found in memory but not in the table, the snapshot predates it,
+//! and the reader falls back to the index.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -32,30 +29,31 @@ use super::writing::filter::Filter;
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::scan::KeyRange;
 
-/// The name of a number in the file: the index has every row with a lesser id.
+/// Name of the store property that holds the indexing watermark: every row with a lower id is in
+/// the key index.
 pub const FILED_BELOW: &str = "filed_below";
 
-/// How many rows of a file may be unfiled. With more of them, more of the rows that are filed at
-/// once share a page; each takes some 150 bytes of memory, 5 MB in all.
+/// Maximum number of unindexed rows per file. A higher limit puts more new entries on each index
+/// page written. Each row takes about 150 bytes of memory, 5 MB in total.
 pub const MAX_ROWS: usize = 32 * 1024;
 
-/// How many bytes such rows may have. Opening a store after a crash reads a few times as many,
-/// which should take less than a second.
+/// Maximum total size of a file's unindexed rows. Crash recovery reads a few times this amount,
+/// which should take under a second.
 const MAX_BYTES: usize = 32 * 1024 * 1024;
 
-/// Filing waits until there is a two hundred and fiftieth of the rows too many, so that it does not
-/// write a page for a single row.
+/// Indexing starts only once a limit is exceeded by 1/256, to avoid writing an index page for a
+/// single row.
 const STEPS: usize = 256;
 
-/// How many rows of one partition are filed together although fewer are due: they are neighbours,
-/// and share the pages that are written for them.
+/// Number of rows indexed together from one partition even if fewer are required, because adjacent
+/// keys share index pages.
 const MIN_FILED: usize = 512;
 
-/// How often [`FILED_BELOW`] is noted while as many rows are filed as may be unfiled. Opening a
-/// store reads up to this part more than it must.
+/// Number of times the indexing watermark is persisted per `max_rows` indexed rows. Bounds the
+/// extra rows that crash recovery reads.
 const NOTES: usize = 4;
 
-/// How much may be unfiled.
+/// Limit on the number of rows that are not in the on-disk key index yet.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
     pub max_rows: usize,
@@ -66,19 +64,19 @@ impl Bounds {
         (self.max_rows / STEPS).max(1)
     }
 
-    /// How many rows are filed between two notes of [`FILED_BELOW`].
+    /// Returns the number of rows to index between updates of the persisted watermark.
     pub fn rows_a_note(self) -> usize {
         (self.max_rows / NOTES).max(1)
     }
 }
 
-/// A row that the index lacks.
+/// A row that is not in the on-disk key index yet.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Entry {
     pub partition: Partition,
     pub key: ItemKey,
     pub id: i64,
-    /// The size of its row when it was made.
+    /// The row's size when it was inserted.
     pub bytes: u32,
 }
 
@@ -88,7 +86,7 @@ struct Place {
     bytes: u32,
 }
 
-/// Where filing continues: at the rows of this partition after this key.
+/// The partition and key after which deferred indexing resumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Hand {
     partition: Partition,
@@ -101,10 +99,10 @@ impl Default for Hand {
     }
 }
 
-/// The unfiled rows of one partition.
+/// The unindexed rows of one partition, by key.
 type OfPartition = BTreeMap<ItemKey, Place>;
 
-/// The rows of this range, in the order of their keys.
+/// Iterates over the rows within `range` in key order.
 fn within<'a>(
     rows: &'a OfPartition,
     range: &KeyRange,
@@ -149,20 +147,22 @@ impl Rows {
     }
 }
 
-/// The rows of one file that its index lacks.
+/// In-memory index of one file's rows that are not in the on-disk key index yet.
 ///
-/// Only the file's writer changes it.
+/// Only the file's writer thread modifies it.
 pub struct Unfiled {
     bounds: Bounds,
     rows: RwLock<Rows>,
-    /// How many times rows were removed from here.
+    /// Number of times that rows were evicted from the in-memory index. Readers use it to detect
+    /// stale snapshots.
     forgotten: AtomicU64,
-    /// The keys that the index may have. A row is added there before it is removed from here.
+    /// Bloom filter of the on-disk key index. A key is added to it before being evicted from
+    /// `rows`.
     filter: RwLock<Filter>,
 }
 
 impl Unfiled {
-    /// Begins without rows.
+    /// Creates an empty in-memory index.
     pub fn new(bounds: Bounds) -> Self {
         Unfiled {
             bounds,
@@ -172,13 +172,13 @@ impl Unfiled {
         }
     }
 
-    /// The filter of the index, for the file's writer.
+    /// Locks the key index's Bloom filter for modification by the writer thread.
     pub fn filter(&self) -> RwLockWriteGuard<'_, Filter> {
         self.filter.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the index certainly lacks a key that has no [place](Unfiled::place) here. A reader
-    /// does not wait for the writer to learn this.
+    /// Returns true if the Bloom filter proves that the key is not in the on-disk index. Check
+    /// [`UnindexedRows::row_id`] first. Returns false instead of blocking if the filter is locked.
     pub fn rules_out(&self, partition: Partition, key: &ItemKey) -> bool {
         let filter = self.filter.try_read();
         filter.is_ok_and(|filter| filter.rules_out(partition, key.as_bytes()))
@@ -192,26 +192,26 @@ impl Unfiled {
         self.rows.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How much may be unfiled.
+    /// Returns the limits on unindexed rows.
     pub fn bounds(&self) -> Bounds {
         self.bounds
     }
 
-    /// How many rows are unfiled.
+    /// Returns the number of unindexed rows.
     pub fn count(&self) -> usize {
         self.read().count
     }
 
-    /// The place of a row, if it is unfiled. The reader has to take its snapshot, or check that it
-    /// is fresh, after this call.
+    /// Returns the key's row id, or `None` unless the row is unindexed. The caller must open or
+    /// validate its snapshot after this call.
     pub fn place(&self, partition: Partition, key: &ItemKey) -> Option<i64> {
         let rows = self.read();
         let place = rows.by_partition.get(&partition)?.get(key)?;
         Some(place.id)
     }
 
-    /// The unfiled rows of a partition in this range, in the order of their keys or in reverse, at
-    /// most this many.
+    /// Returns the keys and ids of up to `limit` unindexed rows in `range`, in ascending or
+    /// descending key order.
     pub fn of(
         &self,
         partition: Partition,
@@ -230,14 +230,14 @@ impl Unfiled {
         }
     }
 
-    /// How many times rows were removed from here. A snapshot that is taken after this call has
-    /// index entries for all rows that were filed before those removals.
+    /// Returns the number of evictions so far. A snapshot opened after this call contains the index
+    /// entries of all rows evicted before it.
     pub fn forgotten(&self) -> u64 {
         self.forgotten.load(Ordering::SeqCst)
     }
 
-    /// The rows to file, in the order of partition and key from the hand on and round, and the
-    /// hand's next position. Mostly there are none.
+    /// Selects the next rows to index, in key order from `cursor` with wraparound, and returns them
+    /// with the new cursor. Returns `None` while the limits are not sufficiently exceeded.
     pub fn due(&self, hand: &Hand) -> Option<(Vec<Entry>, Hand)> {
         let rows = self.read();
         let max_rows = self.bounds.max_rows;
@@ -246,7 +246,7 @@ impl Unfiled {
         if rows_over < self.bounds.step() && bytes_over <= MAX_BYTES / STEPS {
             return None;
         }
-        // As many rows of the average size as there are bytes too many.
+        // Convert the excess bytes to a row count using the average row size.
         let usual = rows.bytes.div_ceil(rows.count).max(1);
         let due = rows_over.max(bytes_over.div_ceil(usual));
         let mut entries = Vec::new();
@@ -281,7 +281,8 @@ impl Unfiled {
         Some((entries, next))
     }
 
-    /// The least id of all unfiled rows except these.
+    /// Returns the lowest id among the unindexed rows not in `excluded`, or `None` if there are
+    /// none.
     pub fn least_id(&self, but: &[Entry]) -> Option<i64> {
         let but: BTreeSet<i64> = but.iter().map(|entry| entry.id).collect();
         let rows = self.read();
@@ -289,7 +290,7 @@ impl Unfiled {
         ids.map(|place| place.id).filter(|id| !but.contains(id)).min()
     }
 
-    /// Adds rows that were made and are not filed.
+    /// Adds newly inserted rows to the in-memory index.
     pub fn add(&self, entries: Vec<Entry>) {
         if entries.is_empty() {
             return;
@@ -298,8 +299,8 @@ impl Unfiled {
         entries.into_iter().for_each(|entry| rows.add(entry));
     }
 
-    /// Removes rows that were filed or deleted. No reader may take a snapshot any more that lacks
-    /// this.
+    /// Evicts rows that were indexed or deleted. Call it only after invalidating the snapshots that
+    /// predate that commit.
     pub fn forget<'a>(&self, items: impl Iterator<Item = (Partition, &'a ItemKey)>) {
         let mut items = items.peekable();
         if items.peek().is_none() {
@@ -311,21 +312,22 @@ impl Unfiled {
     }
 }
 
-/// What was found in a file when it was opened.
+/// The unindexed rows and next row id, recovered when a database file is opened.
 pub struct Loaded {
     pub unfiled: Unfiled,
-    /// The id of the next row that is made: no row ever had it, and no filed row has a higher one.
+    /// Id for the next inserted row. It has never been used, and no indexed row has a higher id.
     pub next_id: i64,
 }
 
 impl Loaded {
-    /// The result for a file that was just made.
+    /// Returns the state of a newly created database file.
     pub fn nothing(bounds: Bounds) -> Self {
         Loaded { unfiled: Unfiled::new(bounds), next_id: 1 }
     }
 }
 
-/// Finds the rows that the index lacks. The inner error says why the file cannot be used.
+/// Recovers the unindexed rows by scanning the table from the watermark. The inner error describes
+/// corruption that makes the file unusable.
 pub fn load(connection: &Connection, bounds: Bounds) -> rusqlite::Result<Result<Loaded, String>> {
     let filed_below = file::number(connection, FILED_BELOW)?.unwrap_or(1);
     let last: Option<i64> =
@@ -343,8 +345,8 @@ pub fn load(connection: &Connection, bounds: Bounds) -> rusqlite::Result<Result<
     while let Some(columns) = found.next()? {
         let id = columns.get(0)?;
         let filed: Option<i64> = columns.get(4)?;
-        // A damaged index that missed a row may still know an older row of the key. Reads have been
-        // answered with the newer row since.
+        // A corrupt index may still point to an older row with this key. Prefer the newer row,
+        // which reads have been returning.
         if filed.is_some_and(|filed| filed >= id) {
             continue;
         }
@@ -392,7 +394,7 @@ mod tests {
         unfiled.add(vec![entry(2, 1, 9), entry(0, 5, 9), entry(0, 3, 9)]);
         assert_eq!(unfiled.due(&Hand::default()), None);
         unfiled.add(vec![entry(1, 7, 9), entry(2, 0, 9)]);
-        // Small partitions are filed whole.
+        // All rows of a small partition are indexed in one batch.
         let (due, hand) = unfiled.due(&Hand::default()).expect("too many");
         assert_eq!(ids(&due), [3, 5]);
         unfiled.add(vec![entry(0, 4, 9)]);
@@ -421,7 +423,7 @@ mod tests {
         unfiled.add(first);
         let mut hand = Hand::default();
         let mut filed = Vec::new();
-        // New rows come at both sides of the hand.
+        // Insert new rows both before and after the indexing cursor.
         for round in 0..3 {
             let (part, next) = unfiled.due(&hand).expect("too many");
             assert_eq!(part.len(), MIN_FILED);

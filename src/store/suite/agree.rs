@@ -1,4 +1,5 @@
-//! Sends the same random requests to both stores: their answers and rows must agree.
+//! Differential test: the in-memory and SQLite stores must produce the same replies and rows for
+//! random requests.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -17,8 +18,8 @@ use crate::protocol::replica::{Mutation, Row};
 use crate::protocol::scan::{Buckets, KeyRange, Scan};
 use crate::protocol::siblings::{SiblingSet, StateHash};
 
-/// A request with the values that it is made from. Names are drawn from a few, so that requests
-/// meet the same items.
+/// One randomly generated test operation. The key space is small, so that operations hit the same
+/// items.
 #[derive(Clone, Debug)]
 enum Step {
     Write(u32, u8, bool, Vec<u8>),
@@ -28,31 +29,31 @@ enum Step {
     ReadState(u32, u8),
     AddHints(u32, u8, Vec<u8>),
     Hints(u8, usize),
-    /// Drops the hint of this id, and asks for its row to be removed or not.
+    /// Drops the hint with this id, optionally also requesting deletion of its row.
     DropHints(u32, u8, i64, Option<bool>),
     CountHints,
     CountHintsOf(u32),
     PutMeta(u8),
-    /// This many leaves, after this item.
+    /// Reads a batch of Merkle leaves, starting after the given item.
     Derive(u32, Option<u8>, usize),
     Leaves(u32, Vec<u32>, usize),
     ReadMany(u32, Vec<u8>, usize),
     Scan(u32, Scan),
-    /// Forgets the item at its present state, or at another one.
+    /// Purges a row, conditional on either its current state hash or a wrong one.
     Forget(u32, u8, bool, bool),
     Mend(u32, u8, u64),
-    /// Makes the row unreadable, if there is one.
+    /// Corrupts the item's row if it exists.
     Damage(u32, u8),
-    /// Writes under one of a few keys.
+    /// Writes with an idempotency key drawn from a small set.
     Keyed(u32, u8, u8),
-    /// Brings a peer's context that is full of keys, from this one on.
+    /// Merges a peer's causal context that is full of consecutive idempotency keys.
     Keys(u32, u8, u8),
-    /// Reads for a write under a key.
+    /// Reads an item to check whether an idempotency key was already used.
     Recall(u32, u8, u8, bool),
     AgeKeys,
-    /// Begins or ends keeping changes.
+    /// Enables or disables the table's change feed.
     Keep(bool),
-    /// Reads on in the changes of a partition.
+    /// Reads the next page of a partition's change feed.
     Follow(u32, u32),
 }
 
@@ -126,7 +127,7 @@ fn name(number: u8) -> String {
     format!("item-{number}")
 }
 
-/// A key belongs to writes of one item, which lies in one partition.
+/// Returns an idempotency record that is unique to the partition, item and number.
 fn once(partition: u32, item: u8, number: u8) -> Once {
     let item = key(&format!("{partition}/{item}"));
     Once::new(&item, &[number], &[b"write"])
@@ -136,7 +137,8 @@ fn nodes(numbers: &[u8]) -> Vec<NodeId> {
     numbers.iter().map(|n| NodeId(u64::from(*n))).collect()
 }
 
-/// The request for a step; none if the step is not a request.
+/// Builds the store request for a test operation, or returns `None` if the operation needs special
+/// handling.
 fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
     let state = |p: u32, k: u8| {
         let row = model.row(Partition(p), &key(&name(k)));
@@ -246,7 +248,8 @@ fn request(step: &Step, model: &MemoryStore, at: u64) -> Option<StoreRequest> {
     Some(request)
 }
 
-/// Removes what may differ: each store has its own texts for damage, and its own files for hints.
+/// Erases implementation-specific details from a reply: corruption messages, hint file numbers and
+/// sequence numbers.
 fn alike(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, StoreError> {
     match reply {
         Err(StoreError::Corrupt(_)) => Err(StoreError::Corrupt(String::new())),
@@ -256,7 +259,7 @@ fn alike(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, StoreError
             }
             Ok(StoreReply::Hints(hints))
         }
-        // Each store numbers the changes of its own files.
+        // Change log sequence numbers are per file, so they differ between the stores.
         Ok(StoreReply::Updated(outcome, Some(mut change))) => {
             if let Some(logged) = &mut change.logged {
                 logged.sequence = 0;
@@ -267,7 +270,7 @@ fn alike(reply: Result<StoreReply, StoreError>) -> Result<StoreReply, StoreError
     }
 }
 
-/// Changes the request for a store with a single file.
+/// Rewrites hint ids for a store with a single database file.
 fn in_one_file(mut request: StoreRequest) -> StoreRequest {
     if let StoreRequest::DropHints { hints, .. } = &mut request {
         for (id, ..) in hints {
@@ -279,11 +282,11 @@ fn in_one_file(mut request: StoreRequest) -> StoreRequest {
 
 crate::suite::tiered_proptest! {
     quick: 6, full: 48,
-    /// Both stores give the same answers and end with the same rows.
+    /// Both stores return the same replies and end up with the same rows.
     fn stores_agree(steps in steps()) {
         let (model, _) = memory();
         let (store, _dir) = sqlite(1);
-        // Where each store's readers are in each partition.
+        // Change feed cursors per partition, for the SQLite store and for the model.
         let mut places = [(); 2].map(|()| (From::Now, From::Now));
         for (step, at) in steps.iter().zip(1..) {
             match (request(step, &model, at), step) {
@@ -292,7 +295,8 @@ crate::suite::tiered_proptest! {
                     prop_assert_eq!(reply, alike(ask(&*model, request)));
                 }
                 (None, Step::Damage(p, k)) => {
-                    // A bit that flips twice would be as before, so a damaged row is left alone.
+                    // Skip rows that are already corrupt, because flipping the bit again would
+                    // restore them.
                     let item = (Partition(*p), key(&name(*k)));
                     if model.row(item.0, &item.1).is_some() {
                         Subject::damage(&*model, item.0, &item.1);
@@ -303,7 +307,8 @@ crate::suite::tiered_proptest! {
                     let tables: &[u64] = if *keeps { &[1] } else { &[] };
                     keep(&*store, at, tables);
                     keep(&*model, at, tables);
-                    // A reader from before may get what it cannot use, so both begin anew.
+                    // Reconfiguring the change feed may invalidate cursors, so restart both from
+                    // the beginning.
                     places = [(); 2].map(|()| (From::Start, From::Start));
                 }
                 (None, Step::Follow(p, limit)) => {

@@ -1,9 +1,8 @@
-//! The changed items: what readers get, and when they are told that their place is too old.
+//! Tests of the store's change feed: returned items, retention and cursor expiry.
 
 use super::*;
 use crate::protocol::changes::{Agreed, Ask, From, Reached, Retention, Stretch};
 
-/// A day, in microseconds.
 const DAY_US: u64 = 86_400_000_000;
 
 pub fn keep(store: &(impl Store + ?Sized), now_us: u64, tables: &[u64]) -> Reached {
@@ -40,7 +39,7 @@ fn follow_as(store: &(impl Store + ?Sized), asked: Ask) -> Option<Stretch> {
     }
 }
 
-/// The items of a stretch, with their values.
+/// Returns the keys and sibling values in a change feed page.
 fn told(stretch: &Stretch) -> Vec<(ItemKey, Vec<Bytes>)> {
     let rows = stretch.rows.iter().map(|row| {
         let versions = row.set.siblings();
@@ -69,7 +68,7 @@ pub fn changes_come_once_as_they_are_now(store: &impl Subject) {
     assert!(found.done);
     let nothing = follow(store, &[0], From::After(found.reached.clone()), 9).expect("kept");
     assert_eq!((told(&nothing), nothing.done), (vec![], true));
-    // Items that a peer brings have changed as well, and come a page at a time.
+    // Writes replicated from a peer also appear in the change feed, and results are paginated.
     for (name, counter) in [("c", 1), ("d", 2)] {
         let sync = Mutation::Sync { set: foreign_set(counter, "theirs"), max_actors: 20 };
         ask(store, update(0, name, sync.clone(), vec![])).expect("syncs");
@@ -79,7 +78,7 @@ pub fn changes_come_once_as_they_are_now(store: &impl Subject) {
     assert_eq!((told(&first), first.done), (vec![one("c", "theirs")], false));
     let second = follow(store, &[0], From::After(first.reached), 9).expect("kept");
     assert_eq!((told(&second), second.done), (vec![one("d", "theirs")], true));
-    // A row that was forgotten was a deletion.
+    // A purged row appears in the change feed as a deletion.
     let items = vec![(key("d"), hash_of(store, 0, "d"))];
     let forget = StoreRequest::Forget { partition: Partition(0), items, hints: false };
     ask(store, forget).expect("forgets");
@@ -94,7 +93,7 @@ pub fn tables_that_keep_no_changes_have_none(store: &impl Subject) {
     let reply = ask(store, update(0, "a", write("a", 1), vec![]));
     assert!(matches!(reply, Ok(StoreReply::Updated(_, Some(LeafChange { logged: None, .. })))));
     assert_eq!(follow(store, &[0], From::Now, 9), None);
-    // A table that stopped keeping changes begins anew: an earlier reader has missed some.
+    // Disabling and re-enabling the change feed invalidates old cursors, which have missed changes.
     keep(store, 2, &[1]);
     let begun = follow(store, &[0], From::Now, 9).expect("kept").reached;
     keep(store, 3, &[]);
@@ -124,7 +123,7 @@ pub fn old_changes_are_forgotten(store: &impl Subject) {
     keep(store, 10 * DAY_US, &[1]);
     assert_eq!(told(&follow(store, &[0], From::Start, 9).expect("kept")), []);
     assert_eq!(follow(store, &[0], From::After(later), 9), None);
-    // The numbers continue.
+    // Sequence numbers keep increasing after all change records have expired.
     let reply = ask(store, update(0, "c", write("c", 1), vec![]));
     let Ok(StoreReply::Updated(_, Some(change))) = reply else {
         panic!("not a change: {reply:?}");
@@ -137,7 +136,7 @@ pub fn who_has_read_all_goes_on_however_late(store: &impl Subject) {
     put(store, 0, "a", "a");
     let all = follow(store, &[0], From::Start, 9).expect("kept").reached;
     for day in 1..5 {
-        // Another table is written.
+        // Writes to another table must not expire this table's cursor.
         let other = ItemKey::new(TableId(2), b"other", None);
         let put = StoreRequest::Update {
             partition: Partition(0),
@@ -160,7 +159,8 @@ pub fn who_has_read_all_goes_on_however_late(store: &impl Subject) {
 }
 
 pub fn a_reader_of_another_log_goes_on_where_both_were_the_same(store: &impl Subject) {
-    // Some changes are not in the log, so that the reader needs a place.
+    // Write before the change feed is enabled, so that a peer's cursor cannot just replay the full
+    // log.
     put(store, 0, "older", "x");
     keep(store, 3 * DAY_US, &[1]);
     put(store, 0, "a", "a");
@@ -213,7 +213,7 @@ pub fn an_item_that_was_forgotten_and_written_again_is_there(store: &impl Subjec
 
 pub fn a_log_that_was_put_back_gives_no_number_again(store: &impl Subject) {
     keep(store, 3 * DAY_US, &[1]);
-    // The reader has read changes that the disk has lost since.
+    // Simulate a cursor that is ahead of the log, as after restoring the disk from a backup.
     let mut ahead = follow(store, &[0], From::Now, 9).expect("kept").reached;
     ahead.after.iter_mut().for_each(|place| *place += 100);
     let started = Retention {

@@ -1,4 +1,4 @@
-//! Tests of hints: which are listed, and what is removed with the last one for an item.
+//! Tests of hinted handoff storage: listing hints, and deleting a row with its last hint.
 
 use super::*;
 
@@ -18,7 +18,7 @@ pub fn hints_are_listed_oldest_first_with_their_rows(store: &impl Subject) {
         ask(store, StoreRequest::CountHints),
         Ok(StoreReply::HintCounts(vec![(target, 3), (other, 3)]))
     );
-    // A hint that is added again goes to the end under another id.
+    // Adding a hint again gives it a new id and moves it to the end of the queue.
     let again =
         StoreRequest::AddHints { partition: Partition(0), key: key("a"), hints: vec![target] };
     assert_eq!(ask(store, again), Ok(StoreReply::Done));
@@ -36,7 +36,7 @@ pub fn a_hint_added_again_survives_its_predecessor(store: &impl Subject) {
     assert_eq!(left.len(), 1);
     assert_ne!(left[0].id, listed[0].id);
     assert_eq!(values(store, 0, "a"), ["one", "two"]);
-    // An id with another item's name drops nothing.
+    // Dropping a hint id with the wrong item key has no effect.
     let wrong = Hint { key: key("b"), ..left[0].clone() };
     drop_hint(store, &wrong, None);
     assert_eq!(hints(store, target, 9), left);
@@ -58,17 +58,17 @@ pub fn a_row_is_dropped_with_its_last_hint_only(store: &impl Subject) {
     assert_eq!(gone, [change("a", Some(state), None)]);
     assert_eq!(drop_hint(store, &last[0], Some(state)), [], "it went once");
     assert_eq!(read(store, 0, "a"), Ok(None));
-    // A row stays if its removal was not asked for.
+    // Dropping a hint keeps the row unless its deletion is requested.
     ask(store, update(0, "b", write("one", 1), vec![target])).expect("writes");
     drop_hint(store, &hints(store, target, 9)[0], None);
     assert_eq!(values(store, 0, "b"), ["one"]);
     assert_eq!(ask(store, StoreRequest::CountHints), Ok(StoreReply::HintCounts(vec![])));
-    // A hint outlives its row, and says that the row is gone.
+    // A hint for a deleted row is still listed, without a row.
     let orphan =
         StoreRequest::AddHints { partition: Partition(0), key: key("a"), hints: vec![target] };
     ask(store, orphan).expect("adds");
     assert_eq!(hints(store, target, 9)[0].row, None);
-    // An item that was dropped can be written again.
+    // An item can be written again after its row was deleted.
     put(store, 0, "a", "again");
     assert_eq!(values(store, 0, "a"), ["again"]);
 }

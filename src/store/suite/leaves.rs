@@ -1,4 +1,4 @@
-//! Tests of what the store reports for the Merkle trees, and of reads of many rows.
+//! Tests of the Merkle leaves that the store reports, and of multi-row reads.
 
 use super::*;
 use crate::protocol::merkle;
@@ -103,7 +103,7 @@ pub fn a_damaged_row_is_refused_until_it_is_mended(store: &impl Subject) {
     assert_eq!(reply, Ok(StoreReply::Updated(outcome, Some(leaf))));
     assert_eq!(values(store, 0, "a"), ["theirs"]);
     assert_eq!(hints(store, target, 9).len(), 1);
-    // The dots that the row had minted are forgotten, so the next dot has a fresh epoch.
+    // The corrupt row's dot counter was lost, so the next write starts a new epoch at counter 1.
     assert!(
         matches!(put(store, 0, "a", "two"), Outcome::Written(written) if written.dot.counter == 1)
     );
@@ -126,15 +126,15 @@ pub fn rows_are_forgotten_by_their_state(store: &impl Subject) {
             other => panic!("not the reply to forgetting: {other:?}"),
         }
     };
-    // One state matches, one does not, one item never existed, and one is named twice.
+    // Purge a matching hash, a mismatched hash, a nonexistent item and a duplicate.
     let gone = forget(&[("a", a), ("b", a), ("x", a), ("a", a)], false);
     assert_eq!(gone, [change("a", Some(a), None)]);
     assert_eq!(read(store, 0, "a"), Ok(None));
     assert_eq!(values(store, 0, "b"), ["b"]);
     assert_eq!(values(store, 1, "a"), ["elsewhere"]);
     assert_eq!(hints(store, target, 9).len(), 5, "hints were to stay");
-    // With this flag hints are dropped, too: of a row that is removed and of one that does not
-    // exist, but not of one that stays.
+    // With `hints` set, the purge also drops the hints of deleted and nonexistent rows, but not of
+    // surviving rows.
     let gone = forget(&[("b", b), ("a", a), ("c", a)], true);
     assert_eq!(gone, [change("b", Some(b), None)]);
     let left: Vec<(Partition, ItemKey)> =
@@ -148,7 +148,7 @@ pub fn rows_are_forgotten_by_their_state(store: &impl Subject) {
     assert!(matches!(put(store, 0, "a", "again"), Outcome::Written(_)));
 }
 
-/// All leaves of a partition, some at a time.
+/// Reads all Merkle leaves of a partition in batches of `limit`.
 fn derive(store: &impl Subject, partition: u32, limit: usize) -> Vec<Leaf> {
     let mut all: Vec<Leaf> = Vec::new();
     loop {
@@ -175,8 +175,8 @@ pub fn leaves_are_derived_in_chunks(store: &impl Subject) {
         put(store, 0, &format!("item {number}"), "x");
     }
     put(store, 1, "elsewhere", "x");
-    // A deletion beside a value does not count as one; of two that are siblings the newer one
-    // counts.
+    // A tombstone with a live sibling does not make the item deleted. With two tombstones, the
+    // newer one sets the deletion time.
     let seen = read(store, 0, "item 1").expect("reads").expect("is there");
     let informed = deletion(seen.set.context().clone(), 1);
     ask(store, update(0, "item 1", informed, vec![])).expect("writes");

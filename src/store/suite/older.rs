@@ -1,16 +1,17 @@
-//! Tests of keys that an item's context has dropped: what a store knows of them.
+//! Tests that the store still deduplicates idempotency keys that were evicted from an item's causal
+//! context.
 
 use super::*;
 use crate::protocol::older::TURNS;
 use crate::protocol::once::{MAX_KEYS, Once, Recall};
 use crate::protocol::replica::{Written, plan_event, plan_operation};
 
-/// An item's write of this number.
+/// Returns the idempotency record of the test item's write with this number.
 pub fn once(number: usize) -> Once {
     Once::new(&key("a"), &number.to_be_bytes(), &[b"write"])
 }
 
-/// A client's write under a key, which replaces what is there.
+/// Overwrites the test item, using the idempotency key with this number.
 pub fn keyed(store: &(impl Store + ?Sized), number: usize) -> Outcome {
     let row = read(store, 0, "a").expect("reads").unwrap_or_default();
     keyed_after(store, row.set.context().clone(), once(number), 5)
@@ -34,7 +35,7 @@ fn recall(store: &(impl Store + ?Sized), once: Once, brief: bool) -> StoreReply 
     ask(store, request).expect("reads")
 }
 
-/// What the store knows of a key before an operation is carried out.
+/// Returns whether the store considers an idempotency key new, already applied or reused.
 fn recalled(store: &(impl Store + ?Sized), once: Once) -> Recall {
     match recall(store, once, false) {
         StoreReply::Row(Some((row, state))) => {
@@ -70,7 +71,8 @@ pub fn a_reader_is_told_of_older_keys_only(store: &impl Subject) {
     (0..2 * MAX_KEYS).for_each(|number| drop(keyed(store, number)));
     let row = read(store, 0, "a").expect("reads").expect("is there");
     let state = StoreReply::State(Some(row.set.hash()));
-    // The first key is in the state that the hash names, and the second one was never used.
+    // A hash suffices for an idempotency key that is still in the causal context, and for one that
+    // was never used.
     assert_eq!(recall(store, once(2 * MAX_KEYS - 1), true), state);
     assert_eq!(recall(store, once(2 * MAX_KEYS), true), state);
     assert_eq!(recalled(store, once(2 * MAX_KEYS)), Recall::New);
@@ -80,7 +82,8 @@ pub fn a_reader_is_told_of_older_keys_only(store: &impl Subject) {
     assert_eq!(ask(store, absent), Ok(StoreReply::State(None)));
 }
 
-/// A peer's state holds another outcome of a write that was replaced here long ago.
+/// A peer applies a retry of a write that this replica overwrote long ago. Merging its state must
+/// not resurrect the value.
 pub fn a_peer_brings_nothing_back_under_an_older_key(store: &impl Subject) {
     (0..3 * MAX_KEYS).for_each(|number| drop(keyed(store, number)));
     let before = values(store, 0, "a").len();
@@ -96,7 +99,8 @@ pub fn a_peer_brings_nothing_back_under_an_older_key(store: &impl Subject) {
     assert_eq!(again, Outcome::Synced { changed: false });
 }
 
-/// A replica keeps the keys that a peer's state brings, also those for which its row has no room.
+/// A replica stores the idempotency keys in a peer's state, even those that do not fit in the row's
+/// causal context.
 pub fn keys_that_a_peer_brings_are_kept(store: &impl Subject) {
     (MAX_KEYS..3 * MAX_KEYS).for_each(|number| drop(keyed(store, number)));
     let before = read(store, 0, "a");

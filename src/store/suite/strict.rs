@@ -1,4 +1,4 @@
-//! Tests of what stores keep for strict tables.
+//! Conformance tests of strict-table storage: bootstrap, Raft logs, expiry and deduplication.
 
 use std::collections::BTreeMap;
 
@@ -9,7 +9,7 @@ use crate::protocol::strict::entry::{
 use crate::protocol::strict::request::{Item, Name, Verdict, Version};
 use crate::protocol::strict::storage::{Commit, Mark, Saved, StrictReply, StrictRequest, Vote};
 
-/// By how much versions exceed indices in these tests.
+/// Difference between item versions and Raft log indexes in these tests.
 pub const OFFSET: u64 = 1_000;
 
 pub fn members(nodes: &[u64]) -> Members {
@@ -27,7 +27,7 @@ pub fn strict(
     })
 }
 
-/// Founds groups whose only member is node 1.
+/// Bootstraps Raft groups whose only member is node 1.
 pub fn found(store: &(impl Store + ?Sized), groups: std::ops::Range<u32>) {
     let note = StrictRequest::Note {
         founding: Bytes::from_static(b"founded"),
@@ -45,7 +45,7 @@ pub fn entry(index: Index, command: Command) -> Arc<Entry> {
     Arc::new(Entry { term: 1 + index / 10, index, command })
 }
 
-/// The entry of a write, whose request has the entry's index for its name and time.
+/// Builds a log entry for a write, deriving its request id and timestamps from `index`.
 pub fn wrote(index: Index, item: &str, change: Change) -> Arc<Entry> {
     let write = Write {
         key: key(item),
@@ -164,7 +164,7 @@ pub fn strict_groups_begin_with_a_note(store: &impl Subject) {
     };
     assert_eq!(kept.groups.len(), 3);
     assert_eq!(kept.groups[2], group);
-    // Groups that exist stay as they are.
+    // Bootstrapping again leaves existing Raft groups unchanged.
     let begin = [entry(1, Command::Begin)];
     done(store, commit(2, &begin, &begin));
     let again = StrictRequest::Note {
@@ -179,7 +179,7 @@ pub fn strict_groups_begin_with_a_note(store: &impl Subject) {
     assert_eq!(offsets, [OFFSET, OFFSET, OFFSET, 9]);
     assert_eq!(saved(store, 2).applied, (1, 1));
     assert_eq!(saved(store, 2).members, members(&[1]));
-    // The same is told to a running node, as of the changes before it.
+    // The asynchronous request returns the same stored state as the blocking call used at startup.
     let kept = store.strict().expect("reads");
     let told = strict(store, StrictRequest::Kept);
     assert_eq!(told, Ok(StrictReply::Kept(Box::new(kept))));
@@ -196,7 +196,7 @@ pub fn strict_items_that_end_are_found_in_the_order_of_their_ends(store: &impl S
     };
     assert!(ends(0, 9).is_empty());
     found(store, 0..2);
-    // Even entries make items that end, at the time of their index.
+    // Entries with an even index write items whose expiry time equals that index.
     let log = [
         putting(1, "stays", "one"),
         putting(2, "renewed", "two"),
@@ -247,7 +247,7 @@ pub fn what_strict_entries_say_is_applied_once(store: &impl Subject) {
     assert_eq!(value(store, 0, "b"), Some("two".into()));
     assert_eq!(value(store, 1, "a"), None, "groups are apart");
     assert_eq!(saved(store, 0).tail.len(), 4);
-    // An entry that comes again changes nothing.
+    // Log entries that were already applied are ignored.
     done(store, commit(0, &[], &log[1..]));
     let (item, answer) = look_up(store, 0, "a", Some(name(4))).expect("reads");
     let expected = Item {
@@ -284,7 +284,7 @@ pub fn the_tail_of_a_strict_log_is_replaced(store: &impl Subject) {
     let tail: Vec<Entry> =
         [&log[2], &newer[0], &newer[1], &newer[2]].map(|entry| Entry::clone(entry)).into();
     assert_eq!(saved(store, 0).tail, tail);
-    // None of these fits, and none changes anything.
+    // Each of these commits is invalid and must be rejected without side effects.
     refused(store, commit(0, &[putting(8, "a", "x")], &[]));
     refused(store, commit(0, &[putting(2, "a", "x")], &[]));
     refused(store, commit(0, &[putting(7, "a", "x"), putting(9, "a", "x")], &[]));
@@ -321,7 +321,7 @@ pub fn a_strict_log_is_read_in_parts_and_trimmed(store: &impl Subject) {
     assert!(entries(store, 0, 3, usize::MAX).is_empty());
     assert_eq!(entries(store, 0, 4, 1), [4]);
     assert_eq!(saved(store, 0).first, 4);
-    // What is not applied stays, whatever the group says.
+    // Log compaction never removes unapplied entries, even if requested.
     done(store, trim(99));
     assert_eq!(saved(store, 0).first, 7);
     assert_eq!(saved(store, 0).tail.len(), 3);
@@ -357,7 +357,7 @@ pub fn strict_groups_forget_requests_by_their_mark(store: &impl Subject) {
     let remembered = |group| (1..=300).filter(move |number| remembers(store, group, *number));
     assert!(remembered(0).eq(200..=300));
     assert!(remembered(1).eq(1..=300));
-    // The same request again: the last answer counts.
+    // If a request id is stored twice, the latest response wins.
     let mut again = Entry::clone(&wrote(303, "a", Change::Delete));
     let Command::Write(write) = &mut again.command else {
         unreachable!("it is a write");
@@ -394,7 +394,7 @@ pub fn a_strict_change_that_waits_is_answered(store: &impl Subject) {
     let (send, receive) = mpsc::channel();
     for group in 0..40 {
         let log = [putting(1, "a", "one")];
-        // All are submitted before any is answered.
+        // Submit all commits without waiting for replies.
         for commit in [commit(group, &log, &[]), commit(group, &[], &log)] {
             let send = send.clone();
             store.submit(

@@ -1,5 +1,5 @@
-//! Both stores do the same with strict groups, over random commits, and the one with files also when
-//! it is opened again at any moment.
+//! Differential test: both stores handle random Raft commits identically, even when the SQLite
+//! store is reopened at arbitrary points.
 
 use super::strict::*;
 use super::*;
@@ -14,15 +14,16 @@ enum Step {
     Commit {
         group: u32,
         vote: bool,
-        /// From how far before the end of the log its entries are replaced.
+        /// Number of entries at the end of the log that the new entries overwrite.
         cut: u64,
-        /// What each new entry does.
+        /// The kind of command in each appended log entry; see `build_entry`.
         append: Vec<u8>,
-        /// How many entries are applied, and from how far before the last applied one.
+        /// Number of new entries to apply, and the distance back to an already applied entry that
+        /// is repeated.
         apply: (u64, u64),
         trim_before: Index,
     },
-    /// The store with files is closed, in order or not, and opened again.
+    /// Reopens the SQLite store after a clean or unclean shutdown.
     Reopen { in_order: bool },
 }
 
@@ -45,7 +46,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(prop_oneof![12 => commit, 1 => reopen], 1..40)
 }
 
-/// The entry with this index that does one of several things.
+/// Builds the log entry at `index`, with a command selected by `kind`.
 fn entry_of(index: Index, what: u8) -> Arc<Entry> {
     let item = format!("item {}", u64::from(what) % ITEMS);
     match what {
@@ -70,7 +71,8 @@ fn entry_of(index: Index, what: u8) -> Arc<Entry> {
     }
 }
 
-/// A commit that mostly fits what the model holds, and sometimes does not.
+/// Builds a commit that is usually, but not always, valid for the model's state. Returns `None` for
+/// a reopen step.
 fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
     let Step::Commit { group, vote, cut, append, apply, trim_before } = step else {
         return None;
@@ -85,7 +87,7 @@ fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
     let mut ahead: Vec<Arc<Entry>> = kept.cloned().map(Arc::new).collect();
     ahead.extend(append.iter().filter(|entry| entry.index > applied).cloned());
     ahead.truncate(apply.0 as usize);
-    // An entry that was applied before comes again.
+    // Repeat a log entry that was already applied.
     let again = (applied > apply.1).then(|| entry_of(applied - apply.1, 1));
     Some(Commit {
         group: Partition(*group),
@@ -100,7 +102,8 @@ fn commit_of(step: &Step, kept: &Kept) -> Option<Commit> {
     })
 }
 
-/// What a store has, but for entries that it may delete later.
+/// Returns the stored state without the first log indexes, which differ because compacted entries
+/// are deleted lazily.
 fn whole(store: &impl Store) -> Kept {
     let mut kept = store.strict().expect("reads");
     kept.groups.iter_mut().for_each(|group| group.first = 0);
@@ -147,7 +150,7 @@ fn agree(steps: &[Step]) {
 }
 
 crate::suite::tiered_proptest! {
-    // Each run syncs some dozen commits.
+    // Few cases, because each one fsyncs dozens of commits.
     quick: 3, full: 24,
     fn the_stores_agree_about_strict_groups(steps in steps()) {
         agree(&steps);

@@ -1,4 +1,4 @@
-//! Tests of how a strict group is copied from one store's pages.
+//! Tests of paged snapshot transfer between Raft groups.
 
 use super::strict::*;
 use super::*;
@@ -7,7 +7,8 @@ use crate::protocol::strict::storage::{
     Commit, Copied, Lack, Mark, State, StrictReply, StrictRequest, Vote,
 };
 
-/// Has a group take over pages of another one, as members copy them, and returns how many there were.
+/// Transfers a snapshot of group `from` to group `to` page by page, and returns the number of
+/// pages.
 pub fn copy(store: &(impl Store + ?Sized), from: u32, to: u32) -> usize {
     let copied = |copied: Copied| {
         let copied = Some(Box::new(copied));
@@ -59,7 +60,7 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
     let log: Vec<_> =
         (1..=30).map(|index| putting(index, &format!("item {}", index % 12), &long)).collect();
     done(store, commit(0, &log, &log[..29]));
-    // This group has other items, and a log that goes on after a gap.
+    // Give the receiving group stale items, and a log that ends before the snapshot.
     let old = [putting(1, "item 3", "old"), putting(2, "old", "old")];
     done(store, commit(1, &old, &old[..1]));
     store.damage_strict(Partition(1), &key("item 3"));
@@ -78,7 +79,7 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
         refused(store, commit(to, &[putting(31, "a", "x")], &[]));
         done(store, commit(to, &log[29..], &log[29..]));
     }
-    // Who leaves a group keeps its vote, and how far it knew the log.
+    // A removed member keeps its Raft hard state and its log position.
     let vote = Vote { term: 3, given_to: None };
     let over = Copied {
         state: Some((State { applied: (40, 9), ..State::default() }, false)),
@@ -89,7 +90,7 @@ pub fn a_strict_group_is_copied_in_pages(store: &impl Subject) {
     done(store, leave);
     let left = saved(store, 1);
     assert_eq!((left.vote, left.applied, left.first), (vote, (40, 9), 41));
-    // Who has no items may keep the log alone.
+    // A witness has no items, but still appends and applies log entries.
     let next = [putting(41, "a", "one")];
     done(store, commit(1, &next, &next));
     assert_eq!(value(store, 1, "a"), None);

@@ -1,4 +1,4 @@
-//! Tests of lists of strict items, and of the notes which of them changed.
+//! Tests of range scans, change feeds and table drops in strict-table storage.
 
 use super::strict::*;
 use super::strict_copies::copy;
@@ -113,7 +113,7 @@ pub fn changes_of_strict_items_are_noted_and_copied(store: &impl Subject) {
     }
 }
 
-/// An entry that says that the table of these items was deleted.
+/// Builds a log entry that deletes these items as part of dropping their table.
 pub fn dropping(index: u64, items: &[&str], is_last: bool) -> Arc<Entry> {
     let dropped = Dropped {
         table: key("any").table(),
@@ -124,7 +124,7 @@ pub fn dropping(index: u64, items: &[&str], is_last: bool) -> Arc<Entry> {
     entry(index, Command::Drop(Arc::new(dropped)))
 }
 
-/// Has the store clean until nothing is left to do.
+/// Runs garbage collection steps until the pass is complete.
 pub fn clean(store: &(impl Store + ?Sized)) {
     while strict(store, StrictRequest::Clean).expect("it cleans") == StrictReply::More {}
 }
@@ -164,6 +164,6 @@ pub fn a_deleted_strict_table_leaves_nothing(store: &impl Subject) {
         panic!("not changes");
     };
     assert_eq!(told.changes, []);
-    // Another group has not heard of it yet.
+    // The other Raft group has not applied the drop, so it keeps its items.
     assert!(is_there(1, "a") && ended(1).is_empty());
 }

@@ -1,5 +1,5 @@
-//! Tests of Merkle trees that follow a store's answers: in whatever order changes and derivations
-//! come, the tree that was updated with every change equals the tree that the rows give.
+//! Property tests of incremental Merkle tree maintenance. For any interleaving of writes and
+//! rebuilds, the tree updated from the store's replies must equal the tree computed from its rows.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -10,21 +10,21 @@ use crate::protocol::merkle::Tree;
 const WIDTH: u32 = 16;
 const PARTITIONS: u32 = 3;
 
-/// What the tests learn of one partition from the answers alone.
+/// One partition's Merkle tree and state hashes, maintained only from the store's replies.
 struct Keeper {
     tree: Tree,
     states: BTreeMap<ItemKey, StateHash>,
     derivation: Option<Derivation>,
     derived: usize,
-    /// Failures are kept for the test's own thread: a panic on a thread of the store would only
-    /// show as an error there.
+    /// Assertion failures, collected for the test thread. A panic on a store thread would surface
+    /// only as a store error.
     failures: Vec<String>,
 }
 
-/// A tree that is being derived.
+/// A Merkle tree that is being rebuilt from a scan of the rows.
 struct Derivation {
     tree: Tree,
-    /// The tree has all rows up to this one.
+    /// The last key that the rebuild has covered.
     cursor: Option<ItemKey>,
     limit: usize,
 }
@@ -57,7 +57,7 @@ impl Keeper {
         }
     }
 
-    /// Takes leaves, and returns whether more are to be derived.
+    /// Adds a batch of leaves to the tree being rebuilt. Returns whether more batches remain.
     fn on_leaves(&mut self, leaves: Vec<Leaf>, done: bool) -> bool {
         let Some(derivation) = &mut self.derivation else {
             self.failures.push("leaves that nobody asked for".into());
@@ -82,7 +82,7 @@ impl Keeper {
     }
 }
 
-/// The keepers of all partitions, and a channel that closes with the last answer.
+/// A store with one tree tracker per partition, and a channel that closes after the last reply.
 struct Watch<S> {
     store: Arc<S>,
     keepers: Arc<Vec<Mutex<Keeper>>>,
@@ -142,7 +142,7 @@ impl<S: Subject> Watch<S> {
         self.answered.send(()).expect("the test waits");
     }
 
-    /// Continues the derivation of this partition, if one is under way.
+    /// Requests the next batch of leaves if the partition has a rebuild in progress.
     fn derive(&self, partition: Partition) {
         let keeper = self.keeper(partition);
         let Some(derivation) = &keeper.derivation else {
@@ -176,7 +176,7 @@ impl<S: Subject> Watch<S> {
                 self.submit(partition, update(*p, &name(k), sync, vec![]));
             }
             Step::Forget(_, names) => {
-                // The states may be outdated: an item that has changed since is not forgotten.
+                // The tracked hashes may be stale. An item that has changed since is not purged.
                 let keeper = self.keeper(partition);
                 let known = names.iter().map(|number| key(&name(number)));
                 let items = known
@@ -205,13 +205,13 @@ impl<S: Subject> Watch<S> {
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// The flag says whether the write has a hint.
+    /// Writes an item, with a hint if the flag is set.
     Write(u32, u8, bool),
     Sync(u32, u8, u64),
     Forget(u32, Vec<u8>),
     /// Treats hints as delivered, and drops them with their rows.
     Deliver(u32),
-    /// Derives this many leaves at a time, unless a derivation is under way.
+    /// Starts a Merkle tree rebuild with this batch size, unless one is in progress.
     Derive(u32, usize),
 }
 
@@ -227,7 +227,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 0..60)
 }
 
-/// Runs each list of steps on a thread of its own, and compares the trees with the rows.
+/// Runs each workload on its own thread, then checks that the Merkle trees match the stored rows.
 fn trees_follow_the_rows<S: Subject>(store: Arc<S>, lists: &[Vec<Step>]) {
     let (answered, answers) = mpsc::channel();
     let keepers = (0..PARTITIONS).map(|_| Mutex::new(Keeper::new())).collect();

@@ -1,38 +1,39 @@
-//! The values that indexes go by: read from JSON, as bytes in the order of the values.
+//! Order-preserving byte encoding of the JSON values that secondary indexes use as keys.
 //!
-//! Promises: `false` comes before `true`, those before numbers, and numbers before strings; numbers go by
-//! their value with all their digits, so `1`, `1.0` and `10e-1` are one; strings go by their bytes.
+//! Sort order: `false` < `true` < numbers < strings. Numbers compare by value at full precision, so
+//! `1`, `1.0` and `10e-1` are equal. Strings compare bytewise.
 
 use std::collections::BTreeMap;
 
 use kinfold_attributes::{Value, json};
 use serde_json::value::RawValue;
 
-/// The most bytes of a string, and digits of a number, that an index takes: they are a part of a key.
+/// The maximum length of an indexed value, in bytes for a string and digits for a number. The value
+/// becomes part of a key.
 pub const MAX_BYTES: usize = 1_024;
 
-/// The first byte of each kind of value.
+/// Type tags. The tag is the first byte of an encoded value.
 const BOOLEAN: u8 = 1;
 const NEGATIVE: u8 = 2;
 const ZERO: u8 = 3;
 const POSITIVE: u8 = 4;
 const STRING: u8 = 5;
 
-/// A string, a number or a boolean.
+/// A string, number or boolean, encoded so that byte order matches value order.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Field(Vec<u8>);
 
-/// Why there is no field.
+/// The reason why a field cannot be indexed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum NoField {
-    /// It is missing, null, an array or an object, or no JSON at all.
+    /// The field is missing, null, an array or an object, or the input is not JSON.
     Other,
-    /// It has more than [`MAX_BYTES`].
+    /// The value is longer than [`MAX_FIELD_BYTES`].
     TooLong,
 }
 
 impl Field {
-    /// Reads one JSON value.
+    /// Parses and encodes one JSON value.
     pub fn parse(json: &str) -> Result<Self, NoField> {
         let value: &RawValue = serde_json::from_str(json).map_err(|_| NoField::Other)?;
         let text = value.get();
@@ -52,7 +53,7 @@ impl Field {
         }
     }
 
-    /// The field of a key attribute of the DynamoDB API. Binaries go by their bytes, as strings do.
+    /// Encodes a DynamoDB key attribute. Binary values sort bytewise, like strings.
     pub fn of_attribute(value: &Value) -> Result<Self, NoField> {
         match (value, value.bytes()) {
             (Value::Number(number), _) => Field::parse(&number.to_string()),
@@ -61,14 +62,15 @@ impl Field {
         }
     }
 
-    /// What comes right after it: as an end it includes this field, and as a start it leaves it out.
+    /// Returns the smallest encoding greater than this one. A range that ends there includes this
+    /// value, and a range that starts there excludes it.
     pub fn next(&self) -> Self {
         Field([&self.0[..], &[0]].concat())
     }
 
-    /// Reads what a JSON pointer (RFC 6901) names in a document; or, in an item of the DynamoDB API, the
-    /// attribute that is named like `N:price`, if it has that type. Such a field may be longer than
-    /// [`MAX_BYTES`].
+    /// Extracts the value at a JSON pointer (RFC 6901) from a document. A pointer such as `N:price`
+    /// instead selects a DynamoDB attribute by type and name; such a value may exceed
+    /// [`MAX_FIELD_BYTES`].
     pub fn at(document: &str, pointer: &str) -> Result<Self, NoField> {
         if let Some((wanted @ ("S" | "N" | "B"), name)) = pointer.split_once(':') {
             let value = member(document, name).and_then(|it| json::read_value(it.as_bytes()).ok());
@@ -80,23 +82,26 @@ impl Field {
         Field::parse(found.ok_or(NoField::Other)?)
     }
 
-    /// The bytes, which sort as the values do. Those of a string begin with those of its beginnings.
+    /// Returns the order-preserving encoding. The encoding of a string starts with the encoding of
+    /// each of its prefixes.
     pub fn bytes(&self) -> &[u8] {
         &self.0
     }
 
-    /// Whether it is too long to sort by. What is only looked up is hashed.
+    /// Returns true if the value is too long to be a sort field. Lookup fields are hashed, so the
+    /// limit does not apply to them.
     pub(super) fn is_too_long(&self) -> bool {
         self.is_string() && self.0.len() > 1 + MAX_BYTES
     }
 
-    /// Whether it is a string.
+    /// Returns true if the value is a string.
     pub fn is_string(&self) -> bool {
         self.0.first() == Some(&STRING)
     }
 }
 
-/// The member of an object, or the element of an array, that one step of a pointer names.
+/// Returns the object member or array element that one JSON pointer segment selects, or `None` if
+/// there is none.
 fn step<'j>(json: &'j str, step: &str) -> Option<&'j str> {
     if json.trim_start().starts_with('[') {
         let place = step.parse::<usize>().ok();
@@ -112,8 +117,8 @@ fn member<'j>(json: &'j str, name: &str) -> Option<&'j str> {
     members.get(name).map(|member| member.get())
 }
 
-/// The bytes of a JSON number, and how many digits it has: its sign, the place of its first digit, and
-/// the digits. None if the exponent is beyond all reason.
+/// Encodes a JSON number as sign, decimal exponent and digits, and also returns the digit count.
+/// Returns `None` if the exponent does not fit an `i32`.
 fn number(text: &str) -> Option<(Vec<u8>, usize)> {
     let magnitude = text.trim_start_matches('-');
     let (mantissa, exponent) = magnitude.split_once(['e', 'E']).unwrap_or((magnitude, "0"));
@@ -126,7 +131,8 @@ fn number(text: &str) -> Option<(Vec<u8>, usize)> {
     let place = i64::from(exponent.parse::<i32>().ok()?) + digits.len() as i64;
     let place = (place - fraction.len() as i64).cast_unsigned() ^ (1 << 63);
     let digits = digits.trim_end_matches('0');
-    // The end is marked, so that a longer negative number comes before its beginning.
+    // The terminator byte makes a negative number sort before one whose digits are a prefix of its
+    // own (-1.25 < -1.2).
     let mut bytes = [&[POSITIVE], &place.to_be_bytes()[..], digits.as_bytes(), &[1]].concat();
     if text.starts_with('-') {
         bytes.iter_mut().for_each(|byte| *byte = !*byte);

@@ -1,6 +1,6 @@
-//! The history of a table: a record of each change, in the order of its group's versions.
+//! Table history: one record per change, in the version order of each Raft group.
 //!
-//! A record is a row that ends when the table does not want it any more.
+//! Each record is a row that expires after the table's retention period.
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -9,42 +9,44 @@ use super::super::id::{ItemKey, TableId};
 use super::super::request::{Item, Left, Name, Version};
 use super::{Shelf, hidden};
 
-/// The history that a table keeps.
+/// The key prefix and retention period of a table's change history.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct History {
     pub shelf: Shelf,
-    /// For how long a record stays, in microseconds.
+    /// How long a history record is retained, in microseconds.
     pub for_us: u64,
 }
 
-/// One change of an item.
+/// A history record: an item before and after one change.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Record {
     pub key: ItemKey,
-    /// The version that the writer was told.
+    /// The version that was returned to the writing client.
     pub version: Version,
-    /// With the state of its data type, so that a restore can go back to it.
+    /// The item before the change. Includes the data type's internal state, which point-in-time
+    /// restore needs.
     pub old: Option<Item>,
     pub new: Left,
-    /// The transaction that it was a part of.
+    /// The id of the transaction that made the change, if any.
     pub transaction: Option<Name>,
 }
 
 impl Shelf {
-    /// The key of the record that has this place among a group's versions.
+    /// Returns the key of the history record at this group version.
     pub fn record(self, table: TableId, at: Version) -> ItemKey {
         ItemKey::new(hidden(table), &[self.0, at.0.to_be_bytes()].concat(), None)
     }
 }
 
-/// The place of a record, or of a letter, which is the end of its partition key.
+/// Returns the group version of a history or outbox row, which is encoded in the last bytes of its
+/// partition key.
 pub fn place(row: &ItemKey) -> Version {
     let (_, key, _) = row.parts();
     Version(key.last_chunk().map_or(0, |at| u64::from_be_bytes(*at)))
 }
 
 impl Record {
-    /// Reads the value of a record's row.
+    /// Decodes the value of a history row. Returns `None` if it is malformed.
     pub fn read(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }

@@ -1,12 +1,12 @@
-//! The entries of an index, and where they lie.
+//! Key layout and placement of secondary index entries.
 //!
 //! ```text
-//! partition key   the index's shelf, a hash of what is looked up, the field that sorts
-//! sort key        the item's key
+//! partition key   index key prefix, hash of the lookup value, sort field
+//! sort key        key of the indexed item
 //! ```
 //!
-//! Promises: the entries of one value follow each other, in the order of the field that sorts and then
-//! of the items' keys, so any number of equal values can be read page by page.
+//! Guarantees: the entries for one lookup value are contiguous, ordered by sort field and then by
+//! item key, so any number of equal values can be paginated.
 
 use std::sync::Arc;
 
@@ -20,54 +20,55 @@ use super::super::request::Item;
 use super::field::{Field, NoField};
 use super::{Shelf, hidden};
 
-/// How many bytes of a hash stand for a value, or for the end of a long key.
+/// The length of the truncated hash that replaces a lookup value or the tail of a long key.
 const HASH_BYTES: usize = 16;
-/// The largest value that an entry within a partition key has a copy of, so that a page is one read.
-/// Larger ones are read by themselves: twenty copies of them would be too many.
+/// The largest item value that is inlined in a local index entry, so that a page of results takes
+/// one read. Larger items are fetched separately, because twenty indexes would store twenty copies.
 const MAX_COPY_BYTES: usize = 4 << 10;
 
-/// An index of a table.
+/// The definition of a secondary index.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Index {
     pub name: Arc<str>,
     pub shelf: Shelf,
-    /// The pointer to the field that is looked up.
+    /// The JSON pointer to the field that queries look up.
     pub first: Arc<str>,
-    /// The pointer to the field that sorts.
+    /// The JSON pointer to the field that orders entries with the same lookup value.
     pub second: Option<Arc<str>>,
-    /// Whether there is one for each partition key.
+    /// True for a local index, which is scoped to a partition key; false for a global index.
     pub is_within: bool,
-    /// Whether the table has had it from its beginning.
+    /// True if the index was created together with its table, and so needs no backfill.
     pub is_born_with_table: bool,
 }
 
-/// What the row of an entry holds.
+/// The value stored in a secondary index row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Entry {
     pub key: ItemKey,
-    /// The item itself, if it is small and the index is one within a partition key.
+    /// An inline copy of the indexed item. Present only for small items in a local index.
     pub item: Option<Item>,
 }
 
 impl Entry {
-    /// Reads the value of an entry's row.
+    /// Decodes the value of an index row. Returns `None` if it is malformed.
     pub fn read(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }
 }
 
-/// Which entries somebody wants.
+/// The conditions of a secondary index query.
 #[derive(Clone, Debug, Default)]
 pub struct Lookup {
-    /// For an index within a partition key.
+    /// The partition key to search. Used by local indexes only.
     pub partition_key: Vec<u8>,
-    /// What the first field is. Only an index that [sorts by it](Index::sorts_by_first) needs none.
+    /// The value of the lookup field. Optional only if the index [sorts by that
+    /// field](SecondaryIndex::sorts_by_lookup_field).
     pub value: Option<Field>,
-    /// The field that sorts is a string that begins so,
+    /// A string prefix that the sort field must have.
     pub prefix: Option<Field>,
-    /// is this or comes later,
+    /// The inclusive lower bound of the sort field.
     pub start: Option<Field>,
-    /// and comes before this.
+    /// The exclusive upper bound of the sort field.
     pub end: Option<Field>,
 }
 
@@ -83,14 +84,14 @@ fn hash(parts: &[&[u8]]) -> [u8; HASH_BYTES] {
 }
 
 impl Shelf {
-    /// The shelf of what these words describe.
+    /// Derives a key prefix by hashing the parts that identify a history or an index.
     pub fn of(words: &[&[u8]]) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = hash(words);
         Shelf([a, b, c, d, e, f, g, h])
     }
 }
 
-/// The text of an item that is JSON.
+/// Returns the item's value as text, or `None` unless it is UTF-8 with a JSON content type.
 fn document(item: &Item) -> Option<&str> {
     let essence = item.content_type.split(';').next()?.trim();
     let essence = essence.to_ascii_lowercase();
@@ -99,12 +100,12 @@ fn document(item: &Item) -> Option<&str> {
     Some(text.trim_start_matches('\u{feff}'))
 }
 
-/// The group of an entry whose key begins so, in an index across partitions.
+/// Returns the partition that holds the global index entries with this lookup prefix.
 fn group_of(head: &[u8], partitions: u32) -> Partition {
     Position::of("", head).partition(partitions)
 }
 
-/// The group in which an entry of an index across partitions lies.
+/// Returns the partition that holds a global index entry.
 pub fn home(entry: &ItemKey, partitions: u32) -> Partition {
     let (_, key, _) = entry.parts();
     let head = size_of::<Shelf>() + HASH_BYTES;
@@ -112,12 +113,13 @@ pub fn home(entry: &ItemKey, partitions: u32) -> Partition {
 }
 
 impl Index {
-    /// Whether the partition key is all that has to be looked up, and the one field sorts.
+    /// Returns true for a local index with a single field: queries look up the partition key, and
+    /// the field orders the entries.
     pub fn sorts_by_first(&self) -> bool {
         self.is_within && self.second.is_none()
     }
 
-    /// The first bytes of all entries that are looked up so.
+    /// Returns the key prefix shared by all index entries for this partition key and lookup value.
     fn head(&self, partition_key: &[u8], value: Option<&Field>) -> Vec<u8> {
         let within = if self.is_within { partition_key } else { &[] };
         let value = value.filter(|_| !self.sorts_by_first());
@@ -125,8 +127,8 @@ impl Index {
         [&self.shelf.0[..], &looked_up].concat()
     }
 
-    /// The key of an item's entry; none if it has none. The error is the pointer to a field that is too
-    /// long.
+    /// Returns the key of an item's index entry, or `None` if the item is not indexed. Fails with
+    /// the pointer of a field that is too long.
     pub fn key(&self, key: &ItemKey, item: &Item) -> Result<Option<ItemKey>, &str> {
         let Some(document) = document(item) else {
             return Ok(None);
@@ -158,7 +160,7 @@ impl Index {
         Ok(Some(ItemKey::new(hidden(table), &first, Some(&second))))
     }
 
-    /// The value of the row of an item's entry.
+    /// Encodes the row value of an item's index entry.
     pub fn value(&self, key: &ItemKey, item: &Item) -> Bytes {
         let has_copy = self.is_within && item.value.len() <= MAX_COPY_BYTES;
         let entry = Entry {
@@ -169,7 +171,7 @@ impl Index {
         bytes.into()
     }
 
-    /// The keys of the entries that are wanted.
+    /// Returns the key range of the index entries that match a query.
     pub fn range(&self, table: TableId, lookup: &Lookup) -> KeyRange {
         let head = self.head(&lookup.partition_key, lookup.value.as_ref());
         let with = |field: &Field| [&head, field.bytes()].concat();
@@ -183,7 +185,7 @@ impl Index {
         KeyRange::of_partition_keys(hidden(table), &prefix, start.as_deref(), end.as_deref())
     }
 
-    /// The group that has the entries of a value, in an index across partitions.
+    /// Returns the partition that holds the global index entries for a query's lookup value.
     pub fn home(&self, lookup: &Lookup, partitions: u32) -> Partition {
         group_of(&self.head(&[], lookup.value.as_ref()), partitions)
     }

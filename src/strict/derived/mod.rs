@@ -1,23 +1,24 @@
-//! What a table derives from its writes: its history, and the entries of its indexes.
+//! Data derived from a table's writes: its change history and its secondary indexes.
 //!
-//! All of it is *rows*: items of hidden tables, which the leader writes in the same entry of the log as
-//! the item that they follow from. So they are copied, mended and listed as all items are.
+//! Derived data is stored as *rows*, which are items of hidden tables. The leader writes them in
+//! the same log entry as the source item, so they are replicated, repaired and scanned like any
+//! other item.
 //!
-//! | rows | where they lie | file |
+//! | rows | location | module |
 //! | --- | --- | --- |
-//! | a record of each change, which ends by itself | with the item | `history.rs` |
-//! | entries of an index within a partition key | with the item | `index.rs` |
-//! | entries of any other index | in the group of their value | `index.rs` |
-//! | changes of those that are still to be delivered | with the item | `outbox.rs` |
+//! | history records, one per change, with a TTL | the item's Raft group | [`history`] |
+//! | local index entries (within a partition key) | the item's Raft group | [`index`] |
+//! | global index entries | the group that the indexed value hashes to | [`index`] |
+//! | undelivered global index updates | the item's Raft group | [`outbox`] |
 //!
-//! `field.rs` reads the values that indexes sort by, and `rows.rs` says which rows come of a write.
+//! [`field`] encodes indexed values, and [`rows`] computes the rows for a write.
 //!
-//! # Promises
+//! # Guarantees
 //!
-//! 1. From the entry with which a group adopts a [`Derivation`], every write of the table in that group
-//!    has its rows, whatever later leaders know of the table.
-//! 2. An index within a partition key shows a write at the moment at which the item does.
-//! 3. Any other index gets the changes of an item in their order, and misses none.
+//! 1. Once a group has logged a [`Derivation`], every later write to that table in the group
+//!    produces its derived rows, even under a leader with a stale catalog.
+//! 2. A local index is updated atomically with the item.
+//! 3. A global index receives every change of an item, in order.
 
 pub mod field;
 pub mod history;
@@ -38,39 +39,40 @@ use self::outbox::Letter;
 use super::id::{ItemKey, Partition, TableId};
 use super::range::KeyRange;
 
-/// What a table wants derived.
+/// The definitions of the history and the secondary indexes that are derived from a table's writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Derivation {
     pub table: TableId,
-    /// Rises with each change of the table's definition.
+    /// Increases with each change of the table definition.
     pub revision: u64,
     pub history: Option<History>,
     pub indexes: Vec<Index>,
 }
 
-/// The first bytes of all keys of one history or index. One that is dropped and made again has others.
+/// The common key prefix of all rows of one history or index. A history or index that is dropped
+/// and recreated gets a new prefix.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Shelf(pub [u8; 8]);
 
-/// The hidden table with the history and the indexes of this one.
+/// Returns the id of the hidden table that holds the history and index rows of `table`.
 pub fn hidden(table: TableId) -> TableId {
     TableId(!table.0)
 }
 
 impl Shelf {
-    /// The rows of this table that lie on it.
+    /// Returns the key range of the derived rows of `table` that have this prefix.
     pub fn range(self, table: TableId) -> KeyRange {
         KeyRange::of_partition_keys(hidden(table), &self.0, None, None)
     }
 }
 
 impl Derivation {
-    /// The index that lies on this shelf.
+    /// Returns the index with this key prefix, or `None` if the table has no such index.
     pub fn index(&self, shelf: Shelf) -> Option<&Index> {
         self.indexes.iter().find(|index| index.shelf == shelf)
     }
 
-    /// Where rows of histories and indexes may lie that the table does not have any more.
+    /// Returns the key ranges that may hold leftover rows of dropped histories and indexes.
     pub fn unused(&self) -> Vec<KeyRange> {
         let history = self.history.iter().map(|history| history.shelf);
         let indexes = self.indexes.iter().map(|index| index.shelf);
@@ -91,23 +93,25 @@ impl Derivation {
     }
 }
 
-/// What a group derives for a table.
+/// The history and index definitions that a Raft group currently applies to a table's writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Adopted {
     pub derivation: Arc<Derivation>,
-    /// The indexes that have entries for all items of the group.
+    /// The indexes whose backfill is complete in this group.
     pub built: BTreeSet<Shelf>,
 }
 
-/// What a group derives, by tables.
+/// The history and index definitions in effect in a Raft group, by table.
 pub type Adoptions = BTreeMap<TableId, Arc<Adopted>>;
 
 impl Adopted {
-    /// What a group has that adopts this derivation after that one.
+    /// Creates the state that results from replacing `previous` with `derivation`. Indexes that
+    /// were built stay built.
     pub fn after(before: Option<&Adopted>, derivation: Arc<Derivation>) -> Self {
         let is_built = |index: &&Index| match before {
             Some(before) => before.built.contains(&index.shelf),
-            // Every write of the table has brought a derivation along, so there was none.
+            // Every write carries its table's derivation, so this group has had no write that would
+            // need a backfill.
             None => index.is_born_with_table,
         };
         let built = derivation.indexes.iter().filter(is_built);
@@ -115,22 +119,24 @@ impl Adopted {
     }
 }
 
-/// Work on derived rows that no client asks for. Each may be done any number of times.
+/// An internal, idempotent maintenance request for history and index rows.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Chore {
-    /// Has the group adopt what is known of the table of the request's key, and say which indexes are
-    /// built. With a shelf, that index is built from now on.
+    /// Makes the group log the latest known derivation of the request's table and report which
+    /// indexes are built. Also marks `built_index` as built, if given.
     Adopt { built: Option<Shelf> },
-    /// Writes the entry of the request's item anew, and removes the `stale` one unless that is it.
+    /// Rewrites the index entry of the request's item, and deletes `stale_entry` unless it is the
+    /// current entry.
     Mend { index: Shelf, stale: Option<ItemKey> },
-    /// Brings changes of entries from another group. The request's key is that group's mark.
+    /// Delivers global index updates from another group's outbox. The request's key is the
+    /// watermark row for that group.
     Deliver { from: Partition, letters: Vec<Letter> },
-    /// Removes rows, unless the group knows a later revision of the table of the request's key.
+    /// Deletes derived rows, unless the group knows a later revision of the request's table.
     Remove { keys: Vec<ItemKey>, revision: u64 },
 }
 
 impl Chore {
-    /// About how many bytes it has.
+    /// Returns the approximate payload size in bytes.
     pub fn size_bytes(&self) -> usize {
         match self {
             Chore::Adopt { .. } | Chore::Mend { .. } => 0,

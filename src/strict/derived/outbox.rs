@@ -1,12 +1,13 @@
-//! How entries of indexes come to the groups of their values.
+//! Transactional outbox that delivers global index updates to the Raft groups holding the entries.
 //!
-//! A write leaves a *letter* for each entry that changes in the *outbox* of its group. The leader goes
-//! through the outbox from its beginning, again and again, sends each group its letters, and removes
-//! those that have arrived. Each group keeps a *mark* for every other one: the number of the last letter
-//! that it has taken from there. It drops lower ones, which an earlier leader may send at any time.
+//! A write adds one *outbox record* to its own group for each changed index entry. The leader
+//! repeatedly scans the outbox from the start, sends the records to their destination groups, and
+//! deletes the acknowledged ones. Each destination keeps a *watermark* per source group: the
+//! sequence number of the last record applied. Records up to the watermark are ignored, since a
+//! deposed leader may resend them at any time.
 //!
-//! Promises: a group takes the letters of another one in their order, each once, and misses none. A group
-//! that does not answer keeps back no letters to others.
+//! Guarantees: a destination applies the records of each source exactly once and in order. An
+//! unresponsive destination does not block delivery to the others.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,37 +19,37 @@ use super::super::range::KeyRange;
 use super::super::request::{Item, Version};
 use super::super::sabotage::{Variant, broken};
 
-/// The hidden tables with the letters of a group, and with its marks.
+/// The hidden tables that hold a group's outbox records and its delivery watermarks.
 const OUTBOX: TableId = TableId(u64::MAX - 0x6f75);
 const MARKS: TableId = TableId(u64::MAX - 0x6d61);
 
-/// A change of an entry.
+/// An update of one global index entry that awaits delivery.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Letter {
-    /// Its place among the versions of the group that wrote it.
+    /// The sequence number, which is the version of this record's row in the source group.
     pub number: Version,
     pub entry: ItemKey,
-    /// None if the entry goes.
+    /// The new value of the index entry, or `None` to delete the entry.
     pub value: Option<Bytes>,
 }
 
 impl Letter {
-    /// The key of the letter with this number.
+    /// Returns the row key of the outbox record with this sequence number.
     pub fn key(number: Version) -> ItemKey {
         ItemKey::new(OUTBOX, &number.0.to_be_bytes(), None)
     }
 
-    /// The keys of all letters.
+    /// Returns the key range of the whole outbox.
     pub fn all() -> KeyRange {
         KeyRange::of_table(OUTBOX)
     }
 
-    /// Whether this is the key of a letter.
+    /// Returns true if the key belongs to the outbox table.
     pub fn is_key(key: &ItemKey) -> bool {
         key.table() == OUTBOX
     }
 
-    /// Reads the value of a letter's row.
+    /// Decodes the value of an outbox row. Returns `None` if it is malformed.
     pub fn read(value: &[u8]) -> Option<Self> {
         postcard::from_bytes(value).ok()
     }
@@ -58,24 +59,24 @@ impl Letter {
         bytes.into()
     }
 
-    /// About how many bytes it takes.
+    /// Returns the approximate size in bytes.
     pub fn size_bytes(&self) -> usize {
         self.entry.as_bytes().len() + self.value.as_ref().map_or(0, Bytes::len)
     }
 }
 
-/// The key of the mark that a group keeps for this one.
+/// Returns the key of the row that holds the delivery watermark for the source group `from`.
 pub fn mark_key(from: Partition) -> ItemKey {
     ItemKey::new(MARKS, &from.0.to_be_bytes(), None)
 }
 
-/// The number that the row of a mark has.
+/// Decodes a watermark row. Returns version 0 if the row does not exist.
 pub fn mark(row: Option<&Item>) -> Version {
     let number = row.and_then(|row| row.value.first_chunk());
     Version(number.map_or(0, |number| u64::from_be_bytes(*number)))
 }
 
-/// Those of these letters that a group with this mark has yet to take.
+/// Returns the outbox records above the watermark, which the destination has not applied yet.
 pub fn news(mark: Version, letters: &[Letter]) -> &[Letter] {
     match broken(Variant::LettersTakenAgain) {
         true => letters,
@@ -83,18 +84,20 @@ pub fn news(mark: Version, letters: &[Letter]) -> &[Letter] {
     }
 }
 
-/// One pass of a leader through its outbox, page by page.
+/// The state of one paginated delivery pass over a leader's outbox.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Pass {
-    /// The numbers of the letters that are on their way, by their groups.
+    /// The sequence numbers of unacknowledged outbox records, by destination.
     sent: BTreeMap<Partition, Vec<Version>>,
-    /// The groups that may lack a letter, and so get no later ones in this pass.
+    /// Destinations that may have missed a record. To preserve ordering, they get no further
+    /// records in this pass.
     failed: BTreeSet<Partition>,
     arrived: Vec<Version>,
 }
 
 impl Pass {
-    /// Takes the next page of letters, each with its group, and returns what to send.
+    /// Batches a page of outbox records by destination and marks them as in flight. Skips
+    /// destinations that have failed.
     pub fn send(
         &mut self,
         page: impl IntoIterator<Item = (Partition, Letter)>,
@@ -109,7 +112,7 @@ impl Pass {
         post
     }
 
-    /// A group has taken its letters, or did not say so.
+    /// Records whether a destination acknowledged its batch.
     pub fn on_answer(&mut self, from: Partition, has_taken: bool) {
         let numbers = self.sent.remove(&from).unwrap_or_default();
         match has_taken || broken(Variant::LetterRemovedEarly) {
@@ -118,13 +121,14 @@ impl Pass {
         }
     }
 
-    /// Ends a page when all have answered: returns the letters that may go. None before that.
+    /// Returns the sequence numbers of the acknowledged records, which may be deleted, or `None`
+    /// while responses are outstanding.
     pub fn end_page(&mut self) -> Option<Vec<Version>> {
         let is_over = self.sent.is_empty();
         is_over.then(|| std::mem::take(&mut self.arrived))
     }
 
-    /// Whether letters stay behind.
+    /// Returns true if a delivery failed, so that records remain in the outbox.
     pub fn has_failed(&self) -> bool {
         !self.failed.is_empty()
     }

@@ -1,8 +1,8 @@
-//! Which rows come of a write.
+//! Computes the history, index and outbox rows for a write.
 //!
-//! A transaction's claim on an item is no change yet, so history and letters come of the write that
-//! settles it. Entries within a partition key are claimed together with their item: whoever lists them
-//! then sees the transaction at the same moment as any other reader.
+//! A write intent is not a change yet, so history and outbox records come from the write that
+//! resolves it. Local index entries get their own intents together with the item, so a transaction
+//! becomes visible to index scans and item reads atomically.
 
 use std::sync::Arc;
 
@@ -19,13 +19,13 @@ use super::index::Index;
 use super::outbox::{self, Letter};
 use super::{Chore, Derivation};
 
-/// The largest item of a table with a history: an entry of the log has it three times, and has to fit
-/// into a frame.
+/// The maximum item size in a table with a history. A log entry contains the item three times and
+/// must fit into a network frame.
 const MAX_RECORDED_BYTES: usize = 16 << 20;
 /// The content type of all derived rows.
 const ROW: &str = "application/octet-stream";
 
-/// The rows that go into one entry of the log, behind the writes of items.
+/// The derived rows of one log entry, which follow the item writes in that entry.
 #[derive(Debug)]
 pub struct Rows {
     /// The version of the next row.
@@ -34,18 +34,19 @@ pub struct Rows {
     pub writes: Vec<Arc<Write>>,
 }
 
-/// A write of an item, and what it meets.
+/// An item write from which history and index rows are derived.
 #[derive(Clone, Copy, Debug)]
 pub struct Written<'w> {
     pub write: &'w Write,
     pub version: Version,
-    /// The item's row before it, which may be a claim.
+    /// The item's row before the write, which may be a write intent.
     pub before: Option<&'w Item>,
-    /// The transaction that it is a part of, if that needs no claims.
+    /// The id of the enclosing transaction, if it is a single-group transaction without write
+    /// intents.
     pub transaction: Option<Name>,
 }
 
-/// A write for which no client waits, so that no answer is remembered.
+/// Creates a write that has no client and therefore stores no deduplication record.
 pub fn unasked(key: ItemKey, change: Change, now_us: u64) -> Write {
     Write {
         key,
@@ -60,7 +61,7 @@ pub fn unasked(key: ItemKey, change: Change, now_us: u64) -> Write {
     }
 }
 
-/// The change that gives a row this value, or removes it.
+/// Returns a put of a derived row with this value, or a delete for `None`.
 pub fn change(value: Option<Bytes>) -> Change {
     value.map_or(Change::Delete, |value| Change::Put {
         value,
@@ -70,8 +71,8 @@ pub fn change(value: Option<Bytes>) -> Change {
     })
 }
 
-/// What becomes of the item of a chore: a mark rises, and any other stays as it is. The rows that come of
-/// it are added when it is logged.
+/// Evaluates an index task. An outbox delivery advances the watermark row, and other tasks leave
+/// the item unchanged. Derived rows are added when the write is proposed.
 pub fn judge(request: &Request, chore: &Chore, present: &Present<'_>) -> Outcome {
     if let Some(claim) = present.item.and_then(Claim::of) {
         return Outcome::Claimed(Box::new(claim));
@@ -89,25 +90,27 @@ pub fn judge(request: &Request, chore: &Chore, present: &Present<'_>) -> Outcome
     Outcome::Log { write, present: None }
 }
 
-/// The key and the value of an item's entry. What is too long for the index was there before it.
+/// Returns the key and value of an item's index entry, or `None` if it has none. An item with an
+/// oversized field predates the index and is skipped.
 fn entry(index: &Index, key: &ItemKey, item: Option<&Item>) -> Option<(ItemKey, Bytes)> {
     let item = item?;
     Some((index.key(key, item).ok()??, index.value(key, item)))
 }
 
 impl Rows {
-    /// No rows yet; the first one gets this version.
+    /// Creates an empty batch whose first row gets `next_version`.
     pub fn new(next: Version, now_us: u64) -> Self {
         Rows { next, now_us, writes: Vec::new() }
     }
 
-    /// Adds a change of a row.
+    /// Appends a write of one derived row.
     pub fn add(&mut self, key: ItemKey, change: Change) {
         self.writes.push(Arc::new(unasked(key, change, self.now_us)));
         self.next.0 += 1;
     }
 
-    /// Adds what comes of a write, or says why an index does not take it.
+    /// Adds the history, index and outbox rows for a write. Fails if the item exceeds a history or
+    /// index size limit.
     pub fn derive(&mut self, derivation: &Derivation, written: Written<'_>) -> Result<(), Refusal> {
         let (write, key) = (written.write, &written.write.key);
         let Some(new) = write.made(written.version) else {
@@ -156,7 +159,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Claims the entries that lie with a claimed item.
+    /// Adds write intents for the local index entries of an item that gets a write intent.
     fn claim(
         &mut self,
         derivation: &Derivation,
@@ -187,7 +190,7 @@ impl Rows {
         Ok(())
     }
 
-    /// Writes an item's entry anew, and removes a stale one.
+    /// Rewrites an item's index entry, and deletes the `stale` entry if it differs.
     pub fn mend(
         &mut self,
         index: &Index,
@@ -198,7 +201,8 @@ impl Rows {
         self.set(index, stale.cloned(), entry(index, key, item));
     }
 
-    /// Has an item's entry be this one, in the place of those.
+    /// Replaces an item's `stale` index entries with `new`: directly in a local index, through the
+    /// outbox in a global one.
     fn set(
         &mut self,
         index: &Index,
@@ -220,7 +224,8 @@ impl Rows {
         }
     }
 
-    /// Adds the entries that these letters bring to a group with this mark, if it wants them.
+    /// Adds the index updates from the outbox records above the watermark, skipping entries for
+    /// which `should_apply` is false.
     pub fn take(
         &mut self,
         mark: Option<&Item>,
@@ -235,7 +240,7 @@ impl Rows {
     }
 }
 
-/// Refuses an item that is too large for the history, or has a field that is too long for an index.
+/// Rejects an item that is too large for the history, or has a field that is too long for an index.
 fn check(derivation: &Derivation, key: &ItemKey, item: &Item) -> Result<(), Refusal> {
     let bytes = item.value.len() + item.state.as_ref().map_or(0, Bytes::len);
     if derivation.history.is_some() && bytes > MAX_RECORDED_BYTES {
@@ -243,7 +248,7 @@ fn check(derivation: &Derivation, key: &ItemKey, item: &Item) -> Result<(), Refu
             "state and value have more than {MAX_RECORDED_BYTES} bytes, which a history does not take"
         )));
     }
-    // A short value has no long field, and is not read twice.
+    // A short value cannot contain an oversized field, so avoid parsing it twice.
     let indexes = derivation.indexes.iter();
     let mut indexes = indexes.filter(|_| item.value.len() > MAX_BYTES);
     indexes.try_for_each(|index| match index.key(key, item) {

@@ -1,11 +1,12 @@
-//! What the node that got a client's request does until it has an answer.
+//! Routes client requests to Raft leaders, and retries them.
 //!
-//! It asks the leader that it believes in. If that one leads no more, is silent or goes down, it
-//! asks the next one, always under the request's name, until the client's time is over.
+//! The receiving node sends a request to the presumed leader. If that node has lost leadership,
+//! times out or goes down, the request is retried on another node with the same request id, until
+//! the client's deadline.
 //!
-//! Promises: each client gets one response. Only the answer to the last question counts: an earlier
-//! refusal says nothing about what a later one does. Nothing is called undone that may be under
-//! way.
+//! Guarantees: each client gets exactly one response. Only the reply to the latest attempt counts,
+//! because an earlier rejection says nothing about a later attempt. A write that may still be in
+//! flight is never reported as not applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -17,75 +18,75 @@ use super::super::transactions::coordinator::Question;
 use super::shell::{Asker, Served, size_bytes};
 use super::{Call, Effect, Groups, Reply};
 
-/// How long a node waits for an answer before it has the members look for a leader and asks another
-/// one, in milliseconds: as long as an election takes to begin. It doubles with each attempt.
+/// How long a node waits for a reply before it wakes the group and tries another member, in
+/// milliseconds. Roughly the time until an election starts. Doubles with each attempt.
 const PATIENCE_MS: u64 = 500;
-/// The pause before a node asks again when nobody knows the leader, in milliseconds.
+/// The delay before a retry when no leader is known, in milliseconds.
 const PAUSE_MS: u64 = 20;
-/// How often a node follows hints at once. More of them mean that members send it around in
-/// circles, as they do until they have heard of a new leader.
+/// How many leader redirects are followed without a delay. More indicate a redirect loop, which
+/// lasts until the members learn of a new leader.
 const MAX_HINTS: u32 = 3;
-/// How many bytes of requests clients may have waiting at this node. It refuses more at once, but
-/// an idle node takes a request of any size.
+/// The limit on the total size of pending client requests. Further requests are rejected
+/// immediately, but an idle node accepts a request of any size.
 const MAX_BYTES: usize = 256 << 20;
 
 /// The least time between two log lines about mismatched responses, in milliseconds. A faulty peer
 /// causes one with every retry.
 const REPORT_EVERY_MS: u64 = 10_000;
 
-/// Who waits for an answer.
+/// The source of a routed request, to which the response is delivered.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Origin {
     Client(u64),
-    /// A node that does not reach the leader itself.
+    /// A peer that cannot reach the leader and uses this node as a relay.
     Node(Asker),
-    /// A group of this node that asks another one, by the number of the job.
+    /// A local Raft group that sent an internal request, identified by job id.
     Errand(u64),
-    /// A coordinator of this node, by its number.
+    /// A local transaction coordinator, identified by its id.
     Coordinator(u64, Question),
 }
 
-/// A request that needs an answer of its group's leader.
+/// A request that awaits a response from its group's leader, with its retry state.
 #[derive(Debug)]
 struct Asked {
     origin: Origin,
     request: Arc<Request>,
     deadline_ms: u64,
-    /// When it needs attention.
+    /// When the current attempt times out or the next retry is due.
     due_ms: u64,
     patience_ms: u64,
     asked: Option<NodeId>,
-    /// Who was asked in vain.
+    /// The node that failed the last attempt, which the next attempt avoids.
     avoided: Option<NodeId>,
-    /// Who said that it does not know the group.
+    /// The nodes that reported not knowing the group or its leader.
     strangers: Vec<NodeId>,
-    /// Whether it was asked to ask the leader.
+    /// True if the current target was asked to relay the request to the leader.
     relays: bool,
-    /// How many hints it followed since it last waited.
+    /// The number of redirects followed since the last retry delay.
     hints: u32,
-    /// Whether an earlier attempt may still be carried out, or was.
+    /// True if an earlier attempt may have been executed, or may still be.
     may_be_done: bool,
 }
 
-/// The clients' requests that this node has in hand.
+/// The requests that this node is routing to group leaders.
 #[derive(Debug)]
 pub(super) struct Asking {
-    /// By the number of the last question that was asked for each.
+    /// The pending requests, by the RPC id of their latest attempt.
     questions: Pending<u64, Asked>,
-    /// None of them needs attention before this time.
+    /// No request has a timeout or retry before this time.
     due_ms: u64,
     last: u64,
     bytes: usize,
-    /// Who led the groups of which this node is no member; of the others, who asked the leader for
-    /// this node.
+    /// The last known leader of each group that this node is not a member of. For its own groups,
+    /// the last successful relay.
     leaders: BTreeMap<Partition, NodeId>,
     /// When the next mismatched response may be logged.
     report_ms: u64,
 }
 
 impl Asking {
-    /// `first` is the number of the first question: one that an earlier life of this process did
-    /// not use.
+    /// Creates a router. `first_rpc_id` must start a range of ids that no earlier incarnation of
+    /// this process used.
     pub fn new(first: u64) -> Self {
         Asking {
             questions: Pending::new(),
@@ -101,7 +102,7 @@ impl Asking {
         !self.questions.is_empty()
     }
 
-    /// Keeps a request under a new number, so that no reply to an earlier question counts.
+    /// Stores a request under a new RPC id, so that replies to earlier attempts are ignored.
     fn insert(&mut self, question: Asked) -> u64 {
         self.last += 1;
         self.keep(self.last, question);
@@ -117,7 +118,7 @@ impl Asking {
         self.questions.remove(&number)
     }
 
-    /// The questions that need attention now, the most urgent ones first.
+    /// Returns the RPC ids of the requests with an expired timer, earliest first.
     fn due(&mut self, now_ms: u64) -> Vec<u64> {
         if now_ms < self.due_ms {
             return Vec::new();
@@ -130,7 +131,7 @@ impl Asking {
         due.into_iter().map(|(_, number)| number).collect()
     }
 
-    /// The questions that were put to this node.
+    /// Returns the RPC ids of the requests whose current attempt went to `node`.
     fn asked_of(&self, node: NodeId) -> Vec<u64> {
         let asked = |question: &Asked| question.asked == Some(node);
         let all = self.questions.iter();
@@ -139,7 +140,7 @@ impl Asking {
     }
 }
 
-/// Numbers of questions in their order, whatever the order in which they are kept.
+/// Sorts RPC ids, so that processing order does not depend on the map's iteration order.
 fn sorted(numbers: impl Iterator<Item = u64>) -> Vec<u64> {
     let mut numbers: Vec<u64> = numbers.collect();
     numbers.sort_unstable();
@@ -151,13 +152,13 @@ impl Asked {
         self.request.ask.is_read()
     }
 
-    /// Whether another node may be asked to ask the leader. Only a client's first node does that, so
-    /// that nobody is sent in circles.
+    /// Returns true if the request may be relayed through another node. Only the originating node
+    /// uses relays, which prevents loops.
     fn may_relay(&self) -> bool {
         !matches!(self.origin, Origin::Node(_)) && self.request.ask != Ask::GetStale
     }
 
-    /// Whoever was asked is silent: the request may be under way there.
+    /// Abandons the current attempt, which the unresponsive target may still execute.
     fn lose(&mut self) {
         self.avoided = self.asked.take();
         self.may_be_done |= self.avoided.is_some() && !self.is_read();
@@ -165,7 +166,7 @@ impl Asked {
 }
 
 impl Groups {
-    /// The node that leads a partition, as far as this one knows.
+    /// Returns the last known leader of a partition, or `None` if this node knows of none.
     pub fn leader(&self, partition: Partition) -> Option<NodeId> {
         let group = self.groups.get(&partition);
         let leader = group.and_then(|group| group.raft.leader());
@@ -173,10 +174,10 @@ impl Groups {
         leader.or_else(|| self.asking.leaders.get(&partition).copied())
     }
 
-    /// A client asks something of this node.
+    /// Starts a client request, through a coordinator if it is a transaction.
     pub(super) fn on_client(&mut self, client: u64, request: Arc<Request>, timeout_ms: u64) {
         if self.shell.founding == 0 {
-            // Somebody waits for the groups to begin.
+            // A client is waiting, so start the bootstrap without further delay.
             let now_ms = self.shell.now_ms();
             self.found(|founding, _, _| founding.on_rumour(now_ms));
             self.begin_founding();
@@ -214,7 +215,7 @@ impl Groups {
         self.ask(question, None);
     }
 
-    /// Asks whoever should know: the one that a hint names, or else the likeliest.
+    /// Sends a request to `leader_hint`, or else to the most likely leader.
     fn ask(&mut self, question: Asked, hint: Option<NodeId>) {
         let to = hint.or_else(|| self.likeliest(&question));
         let relay = self.relay_for(&question).filter(|_| to == Some(self.shell.me.node));
@@ -224,7 +225,8 @@ impl Groups {
         }
     }
 
-    /// The member that lately reached the leader while this one knew none, and still knows none.
+    /// Returns the member that last relayed successfully, if this node still knows no leader
+    /// itself.
     fn relay_for(&self, question: &Asked) -> Option<NodeId> {
         let partition = question.request.partition;
         let relay = *self.asking.leaders.get(&partition)?;
@@ -234,7 +236,8 @@ impl Groups {
         (is_fit && is_needed).then_some(relay)
     }
 
-    /// Puts a question to a node. `relays`: it shall ask the leader if it does not lead itself.
+    /// Sends one attempt to `to`, or schedules a retry if there is no target. With `should_relay`,
+    /// a target that is not the leader forwards the request.
     fn put_to(&mut self, mut question: Asked, to: Option<NodeId>, relays: bool) {
         let now_ms = self.shell.now_ms();
         let left_ms = question.deadline_ms.saturating_sub(now_ms);
@@ -250,7 +253,7 @@ impl Groups {
         if question.may_be_done && request.attempt.is_first {
             Arc::make_mut(&mut request).attempt.is_first = false;
         }
-        // Whoever is asked gives up before this node does, so that its reason arrives in time.
+        // The target gets a shorter timeout, so that its error arrives before this node's deadline.
         let timeout_ms = left_ms - left_ms / 10;
         let number = self.asking.insert(question);
         if to != self.shell.me.node {
@@ -272,7 +275,8 @@ impl Groups {
         self.serve(served);
     }
 
-    /// The member that most likely leads the group of a request, or has its state at hand.
+    /// Returns the most likely leader for a request, or any replica for a stale read. Returns
+    /// `None` if no candidate is known.
     fn likeliest(&mut self, question: &Asked) -> Option<NodeId> {
         let me = self.shell.me.node;
         let partition = question.request.partition;
@@ -285,7 +289,8 @@ impl Groups {
         }
         let group = self.group(partition);
         if let Some(group) = group.filter(|group| !is_stale && !group.raft.is_dismissed()) {
-            // Without a leader that answers, this node waits at home for the next one.
+            // Without a responsive leader, queue the request on the local member until one is
+            // elected.
             let leader = group.raft.leader().map(|leader| leader.node);
             let leader = leader.filter(|node| is_fit(node, &self.shell.down));
             return Some(leader.unwrap_or(me));
@@ -303,10 +308,10 @@ impl Groups {
             .copied()
     }
 
-    /// A question of this node is answered.
+    /// Handles the reply to a routed request.
     pub(super) fn on_reply(&mut self, from: NodeId, number: u64, reply: Reply) {
         let Some(mut question) = self.asking.remove(number) else {
-            // This node has asked somebody else since then, or the client's time is over.
+            // The attempt was superseded by a retry, or the request has timed out.
             return;
         };
         if question.asked != Some(from) {
@@ -338,7 +343,8 @@ impl Groups {
                 question.may_be_done |= may_be_done;
                 question.hints += 1;
                 if leader.is_none() && from != self.shell.me.node {
-                    // When all of them said so, they are asked anew: members come and go.
+                    // Once every candidate has been tried, start over, because the membership may
+                    // have changed.
                     if question.strangers.contains(&from) {
                         question.strangers.clear();
                     }
@@ -365,7 +371,8 @@ impl Groups {
         }
     }
 
-    /// A question never left this node: the same is asked again, of another one if there is one.
+    /// Schedules a retry, preferably on another node, for a request that the transport could not
+    /// send.
     pub(super) fn on_unasked(&mut self, to: NodeId, number: u64) {
         if let Some(mut question) = self.asking.remove(number) {
             question.asked = None;
@@ -375,7 +382,7 @@ impl Groups {
         }
     }
 
-    /// A node went down: what it was asked is asked elsewhere.
+    /// Retries the requests that are in flight to a failed node on other nodes.
     pub(super) fn ask_elsewhere(&mut self, node: NodeId) {
         for number in self.asking.asked_of(node) {
             if let Some(mut question) = self.asking.remove(number) {
@@ -385,7 +392,7 @@ impl Groups {
         }
     }
 
-    /// Groups exist now: what waited for them is asked.
+    /// Retries all pending requests, once the groups have been bootstrapped or reloaded.
     pub(super) fn ask_all(&mut self) {
         let all = self.asking.questions.iter();
         for number in sorted(all.map(|(number, _)| *number)) {
@@ -397,7 +404,7 @@ impl Groups {
         }
     }
 
-    /// Looks after the requests that have waited for long enough.
+    /// Retries or fails the requests whose timers have expired.
     pub(super) fn attend(&mut self) {
         let now_ms = self.shell.now_ms();
         for number in self.asking.due(now_ms) {
@@ -413,11 +420,12 @@ impl Groups {
                 self.ask(question, None);
                 continue;
             }
-            // Nobody answered for as long as an election takes to begin.
+            // The attempt timed out, so the group may need an election.
             let partition = question.request.partition;
             self.wake(partition);
             question.patience_ms *= 2;
-            // A node that has let go of the group has dropped what its member had in hand.
+            // If this node has left the group, its member has discarded the request, which must be
+            // resent.
             if question.asked == Some(self.shell.me.node) && self.is_member(partition) {
                 self.look_around(number, question);
                 continue;
@@ -427,8 +435,8 @@ impl Groups {
         }
     }
 
-    /// This node's own member has had a request for a while. If it only waits for a leader, another
-    /// member may know one that this node does not hear.
+    /// Handles the timeout of an attempt on the local member. If the request is only waiting for a
+    /// leader, relays it through another member, which may reach a leader that this node cannot.
     fn look_around(&mut self, number: u64, mut question: Asked) {
         let me = self.shell.me.node;
         let asker = Asker { node: me, question: number };
@@ -445,7 +453,7 @@ impl Groups {
         self.asking.keep(number, question);
     }
 
-    /// Has all members of a group see to it that there is a leader.
+    /// Wakes all members of a group, so that they elect a leader if there is none.
     fn wake(&mut self, partition: Partition) {
         let group = self.group(partition);
         let members: Vec<NodeId> = match group {
@@ -457,7 +465,7 @@ impl Groups {
         }
     }
 
-    /// The client's time is over.
+    /// Fails a request whose client deadline has passed.
     fn give_up(&mut self, mut question: Asked) {
         question.lose();
         let response = match self.not_ready() {
@@ -482,7 +490,8 @@ impl Groups {
                     | Refusal::Busy
             )
         {
-            // These say that nothing was done, and that is true of the last attempt alone.
+            // These errors promise that nothing was written, which is known only for the last
+            // attempt.
             *refusal = Refusal::QuorumUnmet { may_be_done: true };
         }
         self.answer(question.origin, response);
@@ -495,7 +504,7 @@ impl Groups {
                 self.shell.effects.push(respond);
             }
             Origin::Node(asker) => self.shell.respond(asker, response),
-            // These may ask more at once.
+            // Queue these responses, because their handlers may send further requests immediately.
             Origin::Errand(_) | Origin::Coordinator(..) => self.shell.told.push((origin, response)),
         }
     }

@@ -1,14 +1,16 @@
-//! Compares the rows of a group's members, which must be equal at one entry of the log.
+//! Replica consistency check: verifies that the members of a group have identical rows at the same
+//! log index.
 //!
-//! Checksums find rows that rot. They find no row that is missing, left over or soundly wrong, as a disk
-//! that loses a write or a bug would leave it. So each node takes the groups that it leads in turn, and
-//! compares them with the other members, a page at a time.
+//! Checksums detect bit rot, but not rows that are missing, left over or wrong after a lost disk
+//! write or a bug. Each node therefore cycles through the groups that it leads and compares their
+//! replicas, one page at a time.
 //!
-//! Writes go on meanwhile. The leader picks an entry and notes which items later entries change. Then all
-//! members read the page. Their rows of all other items are still as they were at that entry.
+//! Writes continue during the check. The leader picks a log index and records the keys that later
+//! entries change. All members then read the page, and only the unchanged keys are compared.
 //!
-//! Promises: a node whose groups are not written to asks nothing; a difference is reported only when the
-//! next reading shows it again; nothing is changed, since nothing says which copy is right.
+//! Guarantees: a node without write traffic sends no audit requests. A difference is reported only
+//! if a second read confirms it. The audit repairs nothing, because it cannot know which replica is
+//! correct.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
@@ -23,31 +25,32 @@ use super::group::Group;
 use super::messages::Talk;
 use super::shell::{Job, Shell};
 
-/// The time from one page to the next, in milliseconds. Each member reads the page and sends it, which
-/// should be little beside what clients ask in that time.
+/// The interval between audited pages, in milliseconds. Each member reads and sends the page, which
+/// should be negligible next to client traffic.
 const EVERY_MS: u64 = 10_000;
-/// How long members get to apply the entry that was picked, and then to answer, in milliseconds: a beat
-/// of the leader and a commit of their stores, with room to spare.
+/// The time that members get to apply the chosen entry, and again to send their page, in
+/// milliseconds. Covers a heartbeat and a store commit, with a margin.
 const PATIENCE_MS: u64 = 400;
-/// A node counts as written to for this long after a write, in milliseconds.
+/// The audit runs only if the node has committed a write within this many milliseconds.
 const BUSY_MS: u64 = 200;
-/// How many bytes of changed keys a leader notes for one page. With more it leaves the page for later.
+/// The size limit of the changed keys tracked for one page. If it is exceeded, the page is left for
+/// a later pass.
 const MAX_CHANGED_BYTES: usize = 1 << 20;
 
-/// A row that another member does not have as the leader has it.
+/// A follower's node and the key of a row on which it differs from the leader.
 type Difference = (NodeId, ItemKey);
 
-/// How far a node has come.
+/// The progress of a node's replica consistency check.
 #[derive(Debug)]
 pub(super) struct Audit {
-    /// The group that is compared, and the key after which its next page begins.
+    /// The group being audited, and the key after which its next page starts.
     place: (Partition, Option<ItemKey>),
     due_ms: u64,
-    /// Tests compare more often.
+    /// The interval between pages. Tests shorten it.
     pub every_ms: u64,
-    /// What the last reading of this page showed.
+    /// The mismatches from the previous read of this page, which a second read must confirm.
     suspected: BTreeSet<Difference>,
-    /// How many differences were reported.
+    /// The number of mismatches reported so far.
     found: u64,
 }
 
@@ -63,20 +66,21 @@ impl Default for Audit {
     }
 }
 
-/// One page that a leader compares.
+/// The leader's state while comparing one page of rows across replicas.
 #[derive(Debug)]
 pub(super) struct Comparison {
-    /// The entry at which rows are compared.
+    /// The log index at which the rows are compared.
     at: Index,
-    /// The items that later entries changed.
+    /// The keys changed after `log_index`, which are excluded from the comparison.
     changed: BTreeSet<ItemKey>,
     changed_bytes: usize,
-    /// The number under which the members were asked; none before that.
+    /// The id of the page requests, or `None` until they are sent.
     number: Option<u64>,
     pages: BTreeMap<NodeId, Page>,
 }
 
-/// The key after which a member has more items than this page.
+/// Returns the key after which the replica has more items, or `None` if this page has the last
+/// ones.
 fn reached(page: &Page) -> Option<&ItemKey> {
     match &page.next {
         Some(Mark::Items { after }) => after.as_ref(),
@@ -85,7 +89,7 @@ fn reached(page: &Page) -> Option<&ItemKey> {
 }
 
 impl Comparison {
-    /// Takes a committed entry.
+    /// Records the keys that a newly committed entry changes.
     pub fn note(&mut self, entry: &Entry) {
         if self.changed_bytes > MAX_CHANGED_BYTES || broken(Variant::AuditForgetsWrites) {
             return;
@@ -102,8 +106,8 @@ impl Comparison {
         }
     }
 
-    /// What differs from this node's page, and the key after which the next page begins. None if this
-    /// node's own page is of no use.
+    /// Returns the rows that differ from the local page, and the key after which the next page
+    /// starts. Returns `None` if the local page is missing or too many keys have changed.
     fn outcome(&self, me: NodeId) -> Option<(BTreeSet<Difference>, Option<ItemKey>)> {
         let is_complete = self.changed_bytes <= MAX_CHANGED_BYTES;
         let own = self.pages.get(&me).filter(|_| is_complete)?;
@@ -125,7 +129,7 @@ impl Comparison {
 }
 
 impl Group {
-    /// Has all members with items read the page after this key, this one included.
+    /// Requests the page after this key from every live full replica, including the local one.
     fn ask_for_pages(&mut self, shell: &mut Shell, after: Option<ItemKey>) {
         let Some(comparison) = &mut self.comparison else {
             return;
@@ -144,7 +148,7 @@ impl Group {
         shell.store(read, Job::Audit(group, number));
     }
 
-    /// Takes a member's page if it was read for the audit, and gives back any other.
+    /// Consumes a page that was requested for the audit. Returns any other page to the caller.
     pub fn take_audited(&mut self, from: NodeId, number: u64, page: Page) -> Option<Page> {
         let comparison = self.comparison.as_mut();
         let Some(comparison) = comparison.filter(|it| it.number == Some(number)) else {
@@ -158,7 +162,7 @@ impl Group {
 }
 
 impl Groups {
-    /// Takes the next step of the audit, if it is time.
+    /// Runs the next step of the replica audit if it is due.
     pub(super) fn audit(&mut self) {
         let now_ms = self.shell.now_ms();
         if now_ms < self.audit.due_ms {
@@ -184,8 +188,8 @@ impl Groups {
         }
     }
 
-    /// Picks the entry at which the next page is compared, in the first group from the present one on
-    /// that this node leads.
+    /// Starts a comparison at the commit index of the next group that this node leads, beginning at
+    /// the audit cursor.
     fn begin_comparison(&mut self) {
         let present = self.audit.place.0;
         let later = self.groups.range(present..);
@@ -209,13 +213,15 @@ impl Groups {
         }));
     }
 
-    /// Reports what differs for the second time, and goes on unless something differs for the first.
+    /// Reports rows that differed twice in a row. After a first mismatch, compares the same page
+    /// again.
     fn end_comparison(&mut self, comparison: &Comparison) {
         let partition = self.audit.place.0;
         let (differences, end) = comparison.outcome(self.shell.me.node).unwrap_or_default();
         let suspected = std::mem::take(&mut self.audit.suspected);
         if suspected.is_empty() && !differences.is_empty() {
-            // A member may have begun to let go of its rows, or mended one with a newer item.
+            // A single mismatch may be transient: the member may be deleting its rows, or have
+            // repaired one with a newer item.
             self.audit.suspected = differences;
             return;
         }
@@ -236,7 +242,7 @@ impl Groups {
         };
     }
 
-    /// This node's store has read its page.
+    /// Handles the audit page read from the local store.
     pub(super) fn on_audited(
         &mut self,
         (partition, number): (Partition, u64),
@@ -248,7 +254,7 @@ impl Groups {
         }
     }
 
-    /// How often the audit has found a row that another member does not have as this node has it.
+    /// Returns how many rows the audit has found to differ between this node and another replica.
     pub fn rows_differing(&self) -> u64 {
         self.audit.found
     }

@@ -1,4 +1,5 @@
-//! Carries out what the founding asks for, and begins the groups that it brings.
+//! Drives the bootstrap state machine: persists its state, sends its messages, and starts the
+//! resulting groups.
 
 use super::super::entry::Member;
 use super::super::request::Refusal;
@@ -9,26 +10,29 @@ use super::group::Group;
 use super::shell::Job;
 use super::{Groups, Message, NodeId};
 
-/// How many messages wait at most until this node knows the founding: it does within milliseconds,
-/// and each may have a value or two. What has no place is sent again.
+/// How many messages are buffered until this node learns the bootstrap decision, which takes
+/// milliseconds. Each may carry a value or two. Excess messages are dropped, and their senders
+/// retry.
 const MAX_EARLY: usize = 64;
 
-/// How often a node tells another one of its founding that knows another, in milliseconds.
+/// How often a node sends its bootstrap decision to a peer with a different bootstrap id, in
+/// milliseconds.
 const TELL_MS: u64 = 1_000;
-/// After this time, in milliseconds, such a node has not just missed something.
+/// How long a bootstrap id mismatch must last before it is logged, in milliseconds. A shorter one
+/// may be a missed message.
 const STRANGE_MS: u64 = 10_000;
 
-/// A node that knows another founding.
+/// A peer whose bootstrap id differs from this node's.
 #[derive(Debug)]
 pub(super) struct Stranger {
     since_ms: u64,
-    /// When it was last told of this node's founding.
+    /// When this node last sent its bootstrap decision to the peer.
     told_ms: Option<u64>,
     is_reported: bool,
 }
 
 impl Groups {
-    /// The cluster has another layout. `is_first`: this node is its first seed.
+    /// Handles a change of the cluster layout.
     pub(super) fn on_wish(&mut self, wish: Wish, is_first: bool) {
         self.shell.partitions = wish.owners.len() as u32;
         self.founding.on_wish(self.shell.now_ms(), wish);
@@ -37,7 +41,7 @@ impl Groups {
         self.begin_founding();
     }
 
-    /// Begins an attempt to found the groups, if it is time to.
+    /// Starts a bootstrap Paxos round if one is due.
     pub(super) fn begin_founding(&mut self) {
         let now_ms = self.shell.now_ms();
         let lags = self.lags() && self.notes == 0 && self.reading_ms.is_none();
@@ -46,14 +50,14 @@ impl Groups {
         }
     }
 
-    /// Whether the groups are still those from before the last founding that this node knows.
+    /// Returns true if the running groups predate the latest known bootstrap decision.
     fn lags(&self) -> bool {
         let founded = self.founding.founded();
         founded.is_some_and(|founded| founded.id != self.shell.founding)
     }
 
-    /// A node that knows the founding already sends something, and this one does not know it yet: it
-    /// asks at once, and takes the rest of the message afterwards.
+    /// Handles a message from a bootstrapped peer before this node knows the decision. Schedules an
+    /// immediate Paxos round to learn it, and buffers the rest of the message.
     pub(super) fn on_early(&mut self, from: NodeId, mut message: Message) {
         let now_ms = self.shell.now_ms();
         self.on_letters(from, std::mem::take(&mut message.founding_talk));
@@ -63,8 +67,8 @@ impl Groups {
         }
     }
 
-    /// Calls the founding's machine, and carries out what comes of it. What the machine says relies
-    /// on its note, so it is said when the note is on disk.
+    /// Runs `callback` on the bootstrap state machine, and sends the resulting messages once its
+    /// state is durable.
     pub(super) fn found(
         &mut self,
         what: impl FnOnce(&mut Founding, &mut dyn FnMut() -> u64, &mut Letters),
@@ -91,7 +95,7 @@ impl Groups {
         self.shell.store(request, Job::Note(letters));
     }
 
-    /// By how much the versions of the groups exceed indexes.
+    /// Returns the offset between log indexes and item versions for newly bootstrapped groups.
     fn offset(&self, founded: &Founded) -> u64 {
         if broken(Variant::VersionGoesBack) {
             return self.shell.now.wall_us;
@@ -116,7 +120,7 @@ impl Groups {
             };
             let wants_holdings = message.asks_for_holdings();
             if wants_holdings && (self.is_renewing() || self.lags()) {
-                // What this node has changes at this moment.
+                // The local replicas are being reconfigured, so a report would be stale.
                 continue;
             }
             let means = Means {
@@ -132,11 +136,11 @@ impl Groups {
         }
     }
 
-    /// The note is on disk, or could not be written.
+    /// Handles the completion or failure of writing the bootstrap record.
     pub(super) fn on_noted(&mut self, letters: Letters, reply: Result<StrictReply, String>) {
         self.notes -= 1;
         if let Err(error) = reply {
-            // The next message or attempt writes it again.
+            // Force the next message or Paxos round to write the record again.
             self.noted.clear();
             return self.shell.report(&error);
         }
@@ -158,7 +162,8 @@ impl Groups {
         self.begin_groups();
     }
 
-    /// The groups of the last founding are there: takes what came for them.
+    /// Activates the latest bootstrap decision, and processes the messages and requests that were
+    /// waiting for it.
     pub(super) fn begin_groups(&mut self) {
         self.shell.know(self.founding.founded());
         for (came_ms, from, mut message) in std::mem::take(&mut self.early) {
@@ -168,7 +173,7 @@ impl Groups {
         self.ask_all();
     }
 
-    /// A message from a node that knows another founding than this one.
+    /// Handles a message from a peer with a different bootstrap id.
     pub(super) fn on_stranger(&mut self, from: NodeId, founding: u64) {
         if founding == 0 {
             return;
@@ -185,7 +190,7 @@ impl Groups {
         stranger.told_ms = Some(now_ms);
         let is_over = now_ms > stranger.since_ms + STRANGE_MS;
         let is_new = is_over && !std::mem::replace(&mut stranger.is_reported, is_over);
-        // One of the two may have missed that groups were founded anew.
+        // One of the two nodes may have missed a forced reconfiguration.
         if let Some(founded) = self.founding.founded().cloned() {
             let decided = founding::Message::Decided { founded };
             self.shell.send_letters(vec![(from, decided)]);
@@ -198,7 +203,8 @@ impl Groups {
         }
     }
 
-    /// Why strict tables cannot be used yet; none once groups are founded.
+    /// Returns the reason why strict tables are unavailable, or `None` once the groups are
+    /// bootstrapped.
     pub fn not_ready(&self) -> Option<Refusal> {
         if self.shell.founding != 0 {
             return None;

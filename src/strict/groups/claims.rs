@@ -1,12 +1,13 @@
-//! What the leader of a group does about the claims of transactions.
+//! Handling of write intents on a group's leader.
 //!
-//! A reader that meets a claim is shown what the transaction's home item says. A write waits until the
-//! claim is gone. Meanwhile its leader asks the home item's leader again and again, which ends the
-//! transaction when it has heard nothing of its coordinator for a second. Claims that nobody meets are
-//! found as ended items are.
+//! A read that encounters an intent consults the transaction record. A write waits until the intent
+//! is resolved. Meanwhile the leader polls the transaction record's leader, which aborts the
+//! transaction after one second without a coordinator heartbeat. The expiry sweep finds intents
+//! that no request encounters.
 //!
-//! Promises: reads never wait for a coordinator; a list shows a transaction whole or not at all. What
-//! is known of claims is in their rows: the rest is forgotten with the leadership, and does no harm.
+//! Guarantees: reads never wait for a coordinator, and a scan sees all of a transaction's writes or
+//! none. The durable state of an intent is in its row; the state here is safely discarded when
+//! leadership is lost.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,81 +24,84 @@ use super::serving::{drawn, refuse};
 use super::shell::{Job, Served, Shell};
 use super::waits::{Ready, Round};
 
-/// After how much silence of its coordinator a transaction may be ended, in milliseconds.
+/// A transaction may be aborted after this many milliseconds without a coordinator heartbeat.
 const SILENT_MS: u64 = 1_000;
-/// How often a leader asks about a claim that is in the way, in milliseconds.
+/// How often a leader polls the transaction status of a blocking intent, in milliseconds.
 const ASK_EVERY_MS: u64 = 200;
-/// How long such a question may take, in milliseconds.
+/// The timeout of requests that query or resolve a blocking intent, in milliseconds.
 const PATIENCE_MS: u64 = 3_000;
-/// Of how many coordinators a leader remembers that it heard of them. If there are more, it forgets
-/// those that were silent for long, and would count anew for them.
+/// The number of tracked coordinator heartbeats above which timed-out ones are evicted. The timeout
+/// of an evicted coordinator restarts at the next query.
 const MAX_HEARD: usize = 4_096;
 
-/// What a leader knows of claims.
+/// A leader's volatile state about write intents and their coordinators.
 #[derive(Debug, Default)]
 pub(super) struct Claims {
-    /// Claims that are in the way.
+    /// The intents that block requests or are overdue, by item.
     met: BTreeMap<ItemKey, Met>,
-    /// When the coordinators of transactions with their home items here were last heard of.
+    /// The time of the last coordinator heartbeat, for each transaction whose record is in this
+    /// group.
     heard: BTreeMap<Name, u64>,
-    /// Lists that wait to know what is decided, by the numbers of their jobs.
+    /// The scans that are waiting for transaction statuses, by scan id.
     lists: BTreeMap<u64, Listing>,
 }
 
-/// A claim that is in the way.
+/// A write intent that must be resolved, with the requests that it blocks.
 #[derive(Debug)]
 struct Met {
     of: Try,
     waiting: Vec<Served>,
-    /// When its transaction is asked about next; none while that is under way.
+    /// When to query the transaction's status next, or `None` while a query is in flight.
     due_ms: Option<u64>,
 }
 
-/// A list with claims.
+/// A range scan that encountered write intents and awaits the status of their transactions.
 #[derive(Debug)]
 struct Listing {
     served: Served,
     round: Round,
     awaited: Index,
     listed: Listed,
-    /// The transactions that are committed.
+    /// The transactions known to be committed.
     committed: BTreeSet<Name>,
-    /// How many answers are missing.
     left: usize,
-    /// Whether one of these transactions was committed at an unknown time.
+    /// True if a transaction may have committed after the items were read, so the scan must be
+    /// repeated.
     is_old: bool,
     refusal: Option<Refusal>,
 }
 
-/// What a group asked another one, and why.
+/// The purpose of a request that one Raft group sent to another, with the state needed to handle
+/// the response.
 #[derive(Debug)]
 pub(super) enum Errand {
-    /// A reader met a claim, when the group had this version.
+    /// A transaction status query for a read that encountered an intent at `group_version`.
     Read { reign: u64, round: Option<Round>, served: Served, claim: Box<Claim>, at: Version },
-    /// A list did.
+    /// A transaction status query for a scan that encountered an intent.
     List { list: u64, of: Try },
-    /// The claim on this item is in the way.
+    /// A transaction status query for a blocking intent on this item.
     Clear { key: ItemKey, of: Try },
-    /// It should be gone now.
+    /// A request to resolve the blocking intent on this item.
     Cleared { key: ItemKey },
-    /// Letters are on their way to this group.
+    /// A delivery of outbox records to the partition `to`.
     Deliver { reign: u64, to: Partition },
 }
 
 impl Claims {
-    /// When the group has to be called for them.
+    /// Returns when the next transaction status poll is due, or `None` if none is scheduled.
     pub fn due_ms(&self) -> Option<u64> {
         self.met.values().filter_map(|met| met.due_ms).min()
     }
 
-    /// The leadership is lost: returns all requests that wait.
+    /// Resets the tracker after losing leadership, and returns all waiting requests.
     pub fn end(&mut self) -> impl Iterator<Item = Served> + use<> {
         let claims = std::mem::take(self);
         let met = claims.met.into_values().flat_map(|met| met.waiting);
         met.chain(claims.lists.into_values().map(|list| list.served))
     }
 
-    /// An item is written: returns the requests that waited for the end of its claim.
+    /// Returns the requests that were blocked by an intent on `key`, which has just been
+    /// overwritten.
     pub fn on_write(&mut self, key: &ItemKey) -> Vec<Served> {
         if self.met.is_empty() {
             return Vec::new();
@@ -105,8 +109,8 @@ impl Claims {
         self.met.remove(key).map_or_else(Vec::new, |met| met.waiting)
     }
 
-    /// Whether nothing was heard of a transaction's coordinator for so long that it may be ended.
-    /// `who` asks about it.
+    /// Returns true if a blocked writer may abort the transaction because its coordinator has timed
+    /// out. A query from the coordinator counts as a heartbeat.
     fn is_silent(&mut self, of: &Try, who: Who, now_ms: u64) -> bool {
         if self.heard.len() > MAX_HEARD {
             self.heard.retain(|_, heard_ms| now_ms < *heard_ms + SILENT_MS);
@@ -117,13 +121,13 @@ impl Claims {
                 self.heard.insert(of.name, now_ms);
                 false
             }
-            // Who was never heard of may have begun just now.
+            // A coordinator without any heartbeat may have just started, so its timeout begins now.
             Who::Stranger => now_ms >= *self.heard.entry(of.name).or_insert(now_ms) + SILENT_MS,
         }
     }
 }
 
-/// A question to the leader of a home item.
+/// Builds a status query for the leader of a transaction's record.
 fn about(of: &Try, who: Who) -> Request {
     Request {
         partition: of.home,
@@ -139,7 +143,8 @@ fn about(of: &Try, who: Who) -> Request {
 }
 
 impl Group {
-    /// Whether the request asks for the end of a transaction whose coordinator is silent.
+    /// Returns true if the request is a blocked writer's status query, and the transaction's
+    /// coordinator has timed out.
     pub(super) fn is_silent(&mut self, shell: &Shell, ask: &Ask) -> bool {
         match ask {
             Ask::Step(step) => match &**step {
@@ -150,7 +155,7 @@ impl Group {
         }
     }
 
-    /// Shows a reader an item that a transaction claims.
+    /// Serves a read of an item with a write intent, by querying the transaction's status.
     pub(super) fn see(
         &mut self,
         shell: &mut Shell,
@@ -161,7 +166,7 @@ impl Group {
         let at = self.overlay.version(self.committed);
         let is_unasked = (served.asker.node, served.asker.question) == (shell.me.node, 0);
         if is_unasked {
-            // This node looks after claims that have been there for a while.
+            // The expiry sweep found an overdue intent, so resolve it.
             return self.meet(shell, &served.request.key, claim.of, None);
         }
         if !judging::has_to_ask(&served.request.ask) {
@@ -173,7 +178,8 @@ impl Group {
         shell.send(Job::Errand(self.id, errand), question, timeout_ms);
     }
 
-    /// Does what has to be done before a request can be judged. None if the request waits, or is over.
+    /// Handles a step that evaluation requires before the request can proceed. Returns the request
+    /// if it can be evaluated again now, and `None` if it was queued or is finished.
     pub(super) fn clear_way(
         &mut self,
         shell: &mut Shell,
@@ -181,7 +187,8 @@ impl Group {
         obstacle: Outcome,
     ) -> Option<Served> {
         match obstacle {
-            // The item ended, and somebody writes it anew: a reader sees what comes of it.
+            // The item expired and a transaction is rewriting it. Retry the read later to see the
+            // result.
             Outcome::Claimed(_) if served.request.ask.is_read() => self.park(shell, served),
             Outcome::Claimed(claim) => {
                 let key = served.request.key.clone();
@@ -203,7 +210,7 @@ impl Group {
         None
     }
 
-    /// A claim is in the way of a request, or is there for too long.
+    /// Starts resolving a blocking or overdue intent, and queues the blocked request, if any.
     pub(super) fn meet(
         &mut self,
         shell: &mut Shell,
@@ -225,14 +232,15 @@ impl Group {
         self.clear(shell, key.clone(), of);
     }
 
-    /// Asks whether the claim may go.
+    /// Queries the transaction status of a blocking intent, which aborts the transaction if its
+    /// coordinator has timed out.
     fn clear(&mut self, shell: &mut Shell, key: ItemKey, of: Try) {
         let errand = Job::Errand(self.id, Errand::Clear { key, of });
         shell.send(errand, about(&of, Who::Stranger), PATIENCE_MS);
     }
 
-    /// Time passed: asks again about claims that are still in the way, and refuses what waited for
-    /// too long.
+    /// Polls the status of intents that are still blocking, and rejects blocked requests whose
+    /// deadline has passed.
     pub(super) fn attend_claims(&mut self, shell: &mut Shell) {
         let now_ms = shell.now_ms();
         let mut due = Vec::new();
@@ -249,7 +257,7 @@ impl Group {
         }
     }
 
-    /// An answer about a transaction came.
+    /// Handles the response to an internal request.
     pub(super) fn on_told(&mut self, shell: &mut Shell, errand: Errand, response: Response) {
         match errand {
             Errand::Read { reign, served, .. } if reign != self.reign => self.take(shell, served),
@@ -265,7 +273,7 @@ impl Group {
             Errand::Deliver { reign, .. } if reign != self.reign => {}
             Errand::Deliver { to, .. } => self.on_delivered(shell, to, &response),
             Errand::Cleared { key } => {
-                // Whoever still finds a claim waits for that one.
+                // Retry the blocked requests. Any that encounters another intent waits again.
                 for served in self.claims.on_write(&key) {
                     self.take(shell, served);
                 }
@@ -294,9 +302,9 @@ impl Group {
         shell.send(errand, request, PATIENCE_MS);
     }
 
-    /// Answers a list in which there may be claims. What is known to be `committed` was so before its
-    /// items were read. What is not decided afterwards was not decided then; but what was committed
-    /// meanwhile has the items read again.
+    /// Completes a scan whose page may contain write intents. The transactions in `committed`
+    /// committed before the page was read. Any other transaction is queried: if it is undecided, it
+    /// was also undecided during the read; if it has committed, the scan is repeated.
     pub(super) fn give_list(
         &mut self,
         shell: &mut Shell,
@@ -322,7 +330,7 @@ impl Group {
             return self.end_list(shell, list);
         }
         let timeout_ms = list.served.deadline_ms.saturating_sub(shell.now_ms());
-        // That of its first question.
+        // Use the job id of the first status query as the scan id.
         let number = shell.last_job() + 1;
         for of in unknown.into_values() {
             let errand = Errand::List { list: number, of };
@@ -358,7 +366,7 @@ impl Group {
         }
     }
 
-    /// Gives a list, with the items that the claims stand for.
+    /// Replaces the intents in a scan's page with the visible items, and queues the response.
     fn end_list(&mut self, shell: &mut Shell, list: Listing) {
         let Ask::List(listing) = &list.served.request.ask else {
             return;

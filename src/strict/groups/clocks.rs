@@ -1,31 +1,31 @@
-//! The cluster's time: the median of the nodes' clocks.
+//! Cluster time: the median of the nodes' wall clocks.
 //!
-//! A node whose clock is wrong would otherwise refuse requests as too old, or forget answers that
-//! clients still ask for. Every message between groups carries its sender's time, so this costs no
-//! messages of its own.
+//! Without it, a node with a wrong clock would reject requests as too old, or expire deduplication
+//! records too early. Every message between groups carries the sender's time, so no extra messages
+//! are needed.
 //!
-//! Promises: as long as most nodes that this one hears from have the right time, it has it, too.
+//! Guarantees: the cluster time is correct as long as most of the nodes that this node hears from
+//! have correct clocks.
 
 use std::collections::BTreeMap;
 
 use super::super::id::NodeId;
 use super::super::time::Now;
 
-/// What a node knows of the others' clocks.
+/// Estimates the cluster time from the clock readings of all nodes.
 #[derive(Debug, Default)]
 pub(super) struct Clocks {
-    /// How far each clock was ahead of this process's steady one, in microseconds, when its node
-    /// last said so.
+    /// The latest offset of each node's wall clock from the local monotonic clock, in microseconds.
     ahead_us: BTreeMap<NodeId, u64>,
     median_us: u64,
 }
 
 impl Clocks {
-    /// A node said what time it is.
+    /// Records a node's wall clock reading, and updates the median.
     pub fn on_time(&mut self, now: Now, node: NodeId, wall_us: u64) {
         let ahead_us = wall_us.saturating_sub(now.monotonic_ms * 1_000);
         let before_us = self.ahead_us.insert(node, ahead_us);
-        // Messages take about this long, so smaller differences say nothing.
+        // Changes smaller than the typical network latency are noise.
         const ABOUT_US: u64 = 1_000;
         if before_us.is_none_or(|before_us| before_us.abs_diff(ahead_us) > ABOUT_US) {
             let mut all: Vec<u64> = self.ahead_us.values().copied().collect();
@@ -34,7 +34,7 @@ impl Clocks {
         }
     }
 
-    /// The present time, in microseconds since the Unix epoch.
+    /// Returns the cluster time, in microseconds since the Unix epoch.
     pub fn now_us(&self, now: Now) -> u64 {
         now.monotonic_ms * 1_000 + self.median_us
     }

@@ -1,9 +1,10 @@
-//! How a member's commits get to its store, also when the store fails.
+//! Pipelines a member's commits to the store, and retries them after a failure.
 //!
-//! A member does not wait for one commit before it sends the next. If one fails, the store refuses
-//! those that follow it, and after a pause all of them are sent again, in their order.
+//! A member submits commits without waiting for earlier ones. If one fails, the store rejects its
+//! successors, and all of them are retried in order after a delay.
 //!
-//! Promises: what the store has is what the member sent up to some commit; none takes effect twice.
+//! Guarantees: the store always holds a prefix of the submitted commits, and no commit takes effect
+//! twice.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,33 +15,33 @@ use super::super::storage::{Commit, StrictReply, StrictRequest};
 use super::group::Group;
 use super::shell::{Job, Shell, Work};
 
-/// How long a member waits before it sends a failed commit to its store again, in milliseconds: a
-/// full disk does not get room faster, and other members go on meanwhile.
+/// The delay before failed store commits are retried, in milliseconds. A full disk does not recover
+/// faster, and the other members continue meanwhile.
 const RETRY_MS: u64 = 1_000;
 
-/// The commits of a member that have not taken effect yet.
+/// A member's store commits that are in flight or awaiting a retry.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
-    /// The number of the last commit.
+    /// The sequence number of the most recent commit.
     last: u64,
     under_way: usize,
-    /// When the store is asked again; none while all is well.
+    /// When failed commits are retried, or `None` if none has failed.
     pub retry_ms: Option<u64>,
     error: String,
-    /// The first commit that failed, and all after it, by their numbers.
+    /// The first failed commit and all later ones, by sequence number.
     waiting: BTreeMap<u64, Box<Work>>,
 }
 
 impl Commits {
-    /// Numbers begin after the node's last job, so that they are above those of an earlier member of
-    /// the group in this process.
+    /// Creates a pipeline whose sequence numbers start after the node's last job id, and so exceed
+    /// those of any earlier instance of the group in this process.
     pub fn after(last_job: u64) -> Self {
         Commits { last: last_job, ..Commits::default() }
     }
 }
 
 impl Group {
-    /// Gives the store what this step has for it.
+    /// Submits the store changes accumulated in this step, or queues them behind failed commits.
     pub fn submit(&mut self, shell: &mut Shell) {
         let Some(mut work) = self.work.take() else {
             return;
@@ -62,13 +63,14 @@ impl Group {
         shell.store(request, Job::Commit(self.id, work));
     }
 
-    /// Why this member cannot write, if no other one can either.
+    /// Returns the store's error if it is failing and this member is the only voter, so that no
+    /// other member can take over.
     pub fn trouble(&self) -> Option<String> {
         let is_alone = self.raft.members().voters.len() == 1;
         (is_alone && self.has_trouble()).then(|| self.commits.error.clone())
     }
 
-    /// The store carried out a commit, or could not.
+    /// Handles the completion or failure of a store commit.
     pub fn on_committed(
         &mut self,
         shell: &mut Shell,
@@ -109,7 +111,7 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// Sends the commits that failed again, if it is time.
+    /// Resubmits the failed commits once the retry delay has passed.
     pub fn commit_again(&mut self, shell: &mut Shell) {
         let is_due = |retry_ms: &mut u64| *retry_ms <= shell.now_ms();
         if self.commits.under_way == 0 && self.commits.retry_ms.take_if(is_due).is_some() {
@@ -119,12 +121,12 @@ impl Group {
         }
     }
 
-    /// Whether the store fails, and gets its commits again.
+    /// Returns true if failed commits are awaiting a retry.
     pub fn has_trouble(&self) -> bool {
         self.commits.retry_ms.is_some() || !self.commits.waiting.is_empty()
     }
 
-    /// Whether the store has nothing under way for this group.
+    /// Returns true if the group has no store commit in flight or awaiting a retry.
     pub fn is_idle(&self) -> bool {
         self.commits.under_way == 0 && self.commits.waiting.is_empty()
     }
@@ -149,8 +151,8 @@ impl Work {
         })
     }
 
-    /// Whether these entries follow on those that are there: otherwise they replace some, and need a
-    /// commit of their own.
+    /// Returns true if the entries directly follow those in this commit. Otherwise they overwrite a
+    /// log suffix and need a separate commit.
     pub fn takes(&self, append: &[Arc<Entry>]) -> bool {
         match (self.commit.append.last(), append.first()) {
             (Some(last), Some(first)) => first.index == last.index + 1,

@@ -1,19 +1,19 @@
-//! How a member gets a group's items from another member, and how it lets go of them.
+//! Snapshot transfer between members, and deletion of a replica.
 //!
-//! Who joins a group, or lacks entries that the others' logs do not have any more, copies the items
-//! and the remembered answers in short pages. Meanwhile it takes the log from the entry at which the
-//! first page was read. Later pages are newer than that, so afterwards it applies some entries to
-//! items that have them already. That does no harm: once it has applied the entry at which the last
-//! page was read, all is as it was there.
+//! A member that joins a group, or needs compacted entries, pulls the items and deduplication
+//! records from another member in small pages. Meanwhile it follows the log from the index of the
+//! first page. Later pages are newer, so some entries are replayed onto items that already reflect
+//! them. This is harmless: the replica is consistent once it has applied the log up to the index of
+//! the last page.
 //!
-//! Promises: until then the member serves nobody, leads only to hand over, and gets no vote if it has
-//! none. A page is never older than what was applied before it, as it would bring back what was
-//! deleted since. What was there before the first page goes before it. A copy that was interrupted
-//! goes on where it was.
+//! Guarantees: until then the member serves no requests, leads only to transfer leadership, and is
+//! not promoted to voter. A page older than the applied entries is never installed, since it could
+//! resurrect deleted items. All old rows are deleted before the first page. An interrupted transfer
+//! resumes where it stopped.
 //!
-//! A member that keeps the log alone stands at the beginning of a copy, and goes on only if the group
-//! wants it to have the items, or nothing more of it. If the others' logs do not reach back to its own,
-//! it takes over the group's state without the items, and the log from there.
+//! A witness stays at the start of a transfer until it is promoted to a full replica or removed. If
+//! it needs compacted entries, it installs the group state without items and follows the log from
+//! there.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,65 +30,67 @@ use super::messages::Talk;
 use super::overlay::Overlay;
 use super::shell::{Job, Shell, Work};
 
-/// How many groups a node copies at once: enough that many small ones are there within seconds, and
-/// few enough that their pages do not fill the disks' queues.
+/// How many groups of a node receive snapshots concurrently. Enough to transfer many small groups
+/// within seconds, without filling the disk queues.
 pub(super) const AT_ONCE: usize = 8;
-/// How many bytes of items a page has: some milliseconds of a disk or a network.
+/// The size of a snapshot page: a few milliseconds of disk or network time.
 pub(super) const PAGE_BYTES: usize = 256 << 10;
-/// How many items are let go at a time.
+/// How many items of a discarded replica are deleted per store commit.
 const KEYS: usize = 500;
-/// How many bytes of entries may wait for a page. If there are more, they are applied, and the page
-/// is asked for anew.
+/// The size limit of committed entries buffered while waiting for a page. Above it, the entries are
+/// applied and the page is requested again.
 const HELD_BYTES: usize = 16 << 20;
-/// How long a member waits for a page before it asks another member, in milliseconds.
+/// How long a member waits for a snapshot page before trying another source, in milliseconds.
 const PATIENCE_MS: u64 = 1_000;
-/// The pause before it tries again when it cannot go on, in milliseconds.
+/// The delay before a blocked snapshot transfer tries again, in milliseconds.
 const PAUSE_MS: u64 = 50;
-/// For how long a node that was never told who belongs to a group waits to hear of it again, in
-/// milliseconds. Afterwards the group has gone on without it.
+/// A member that never learned the membership assumes it was removed after this many milliseconds
+/// without a message.
 const ORPHANED_MS: u64 = 10_000;
 
-/// What a member waits for, with a random number, so that nothing else counts.
+/// The event that a snapshot transfer is waiting for. The random ids filter out stale replies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Step {
-    /// Nothing: it can go on when it is time.
+    /// No request is outstanding; the transfer continues when its timer fires.
     Pause,
-    /// Its own store.
+    /// A request to the local store is outstanding.
     Store(u64),
-    /// Another member's page.
+    /// A page request to another member is outstanding.
     Page(u64),
 }
 
-/// A copy that is being made.
+/// The receiver's state of a snapshot transfer.
 #[derive(Debug)]
 pub(super) struct Copying {
-    /// What the items lack when all commits under way are done; none if that completes them.
+    /// The data still missing once all in-flight commits complete, or `None` if they complete the
+    /// replica.
     lack: Option<Lack>,
-    /// Whether all old items are gone, and none came since.
+    /// True if all old items are deleted and none has been written since.
     is_blank: bool,
-    /// Whether the store had applied all that it got when it was asked what is left.
+    /// True if the store had applied all submitted entries when the remaining keys were requested.
     is_settled: bool,
-    /// The member that is asked for pages for as long as it answers.
+    /// The member that serves the pages, for as long as it responds.
     source: Option<NodeId>,
-    /// Where the answers of that member go on: each store counts them in its own way.
+    /// The position in the source's deduplication records. Valid only for that source's store.
     answers_after: u128,
     step: Step,
     due_ms: u64,
-    /// How many members were asked in vain since the last page.
+    /// The number of page requests that have timed out since the last page arrived.
     vain: usize,
-    /// The last entry that the store got.
+    /// The index of the last entry submitted to the store for applying.
     given: Index,
-    /// Entries up to this one may go to the store.
+    /// The highest index that may be applied before the next page arrives.
     may_apply: Index,
     held: VecDeque<Arc<Entry>>,
     held_bytes: usize,
-    /// What the leader said at this entry: whether this member shall have the log alone.
+    /// Whether the leader designated this member a witness, with the leader's applied index at that
+    /// time.
     keeps_log: Option<(Index, bool)>,
-    /// For how long it has paused without knowing that, since it last asked.
+    /// How long the member has waited to learn whether it is a witness, since its last request.
     unsure_ms: u64,
-    /// Whether its log has to begin anew after the state of another member.
+    /// True if the member needs only the group state, after which its log restarts.
     lacks_log: bool,
-    /// Whether it has all that it shall have.
+    /// True if the member is a witness with nothing left to transfer.
     rests: bool,
 }
 
@@ -118,14 +120,14 @@ impl Copying {
         })
     }
 
-    /// When it has to go on.
+    /// Returns when the transfer's timer fires, or `None` if it is idle or waiting for the store.
     pub fn due_ms(&self) -> Option<u64> {
         let is_sure = matches!(self.step, Step::Store(_));
         (!is_sure && !self.rests).then_some(self.due_ms)
     }
 
-    /// Takes committed entries, and returns those that the store gets now: all, if it has no items that
-    /// they could change.
+    /// Buffers committed entries, and returns those that may be applied now. A witness has no
+    /// items, so it applies all of them.
     pub fn take(&mut self, entries: Vec<Arc<Entry>>, keeps_log: bool) -> Vec<Arc<Entry>> {
         self.held_bytes += entries.iter().map(|it| raft::size_bytes(it)).sum::<usize>();
         self.held.extend(entries);
@@ -152,9 +154,9 @@ impl Copying {
         released
     }
 
-    /// Whether the next step moves items, which only [`AT_ONCE`] groups of a node do at a time. A group
-    /// that waits for its leader must not count: that leader may itself wait until the copies of other
-    /// groups are done.
+    /// Returns true if the next step moves items and so counts towards
+    /// [`MAX_CONCURRENT_SNAPSHOTS`]. A group that is waiting for its leader must not hold a slot,
+    /// since that leader may be waiting for other transfers.
     fn needs_turn(&self, keeps_log: Option<bool>) -> bool {
         match self.lack {
             _ if keeps_log == Some(true) => false,
@@ -164,7 +166,7 @@ impl Copying {
         }
     }
 
-    /// What is lacking after a page before this one.
+    /// Returns the data still missing after a page whose continuation cursor is `next`.
     fn next_lack(&mut self, next: Option<Mark>, until: Index) -> Lack {
         match next {
             Some(Mark::Items { after }) => Lack::Items { after, until },
@@ -186,22 +188,22 @@ impl Copying {
 }
 
 impl Group {
-    /// Whether this member has all items and may show them.
+    /// Returns true if this replica has all items and may serve reads.
     pub fn is_whole(&self) -> bool {
         self.copying.is_none() || broken(Variant::UnfilledServes)
     }
 
-    /// Whether this member shall have the log alone; none if nobody said that yet.
+    /// Returns whether this member is a witness, or `None` if that is not known yet.
     pub fn keeps_log(&self) -> Option<bool> {
         let known = self.raft.keeps_log_alone();
         match self.copying.as_ref().and_then(|copying| copying.keeps_log) {
-            // What an older log says may be of an earlier time in the group.
+            // A log that lags behind the leader's announcement may describe an earlier membership.
             Some((index, told)) if known.is_none() || self.committed < index => Some(told),
             _ => known,
         }
     }
 
-    /// Another member says something about copies.
+    /// Handles a snapshot or row repair message from another member.
     pub fn on_talk(&mut self, shell: &mut Shell, from: NodeId, talk: Talk) {
         self.used_ms = shell.now_ms();
         match talk {
@@ -210,7 +212,8 @@ impl Group {
                     self.lose_items(shell);
                     if let Some(copying) = &mut self.copying {
                         copying.keeps_log = Some((applied.0, keeps_log));
-                        // A page without items may be on its way, and must not pass for all of them.
+                        // A state-only page may be in flight, and must not be mistaken for a
+                        // complete snapshot.
                         copying.lacks_log |= keeps_log;
                     }
                     self.go_on_copying(shell);
@@ -242,7 +245,7 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// What this member has is of no use any more.
+    /// Marks the local replica as unusable, and restarts the snapshot transfer from the beginning.
     fn lose_items(&mut self, shell: &mut Shell) {
         let is_new = |copying: &Copying| matches!(copying.lack, Some(Lack::Everything));
         if self.copying.as_deref().is_some_and(is_new) {
@@ -258,7 +261,7 @@ impl Group {
         self.copying = Some(copying);
         let now_ms = shell.now_ms();
         self.raft.set_whole(now_ms, false, &mut self.deeds);
-        // The store must know before anything goes.
+        // Persist that the replica is incomplete before deleting any row.
         self.commit_copied(
             shell,
             Copied { lack: Some(Lack::Everything), ..Copied::default() },
@@ -266,7 +269,7 @@ impl Group {
         );
     }
 
-    /// Goes on with a copy that is being made, if it waits for nothing else.
+    /// Advances the snapshot transfer, if there is one and its next step is due.
     pub fn go_on_copying(&mut self, shell: &mut Shell) {
         if self.raft.is_dismissed() {
             self.lose_items(shell);
@@ -293,7 +296,7 @@ impl Group {
             return;
         }
         if let Step::Page(_) = copying.step {
-            // The member that was asked is silent, so groups that wait for their turn go first.
+            // The source timed out, so release the transfer slot to a waiting group.
             copying.vain += 1;
             copying.source = None;
             shell.copying.remove(&self.id);
@@ -307,7 +310,8 @@ impl Group {
         self.take_copying_step(shell, keeps_log, is_over);
     }
 
-    /// Does what the copy needs next. `is_over`: the group has gone on without this member.
+    /// Executes the next step of the snapshot transfer. A removed member deletes its rows and then
+    /// leaves.
     fn take_copying_step(&mut self, shell: &mut Shell, keeps_log: Option<bool>, is_over: bool) {
         let Some(copying) = &mut self.copying else {
             return;
@@ -323,8 +327,8 @@ impl Group {
                 shell.store(StrictRequest::Keys { group, limit }, Job::Keys(group, number));
             }
             Some(Lack::Everything) if is_over => self.leave(shell),
-            // The leader is about to say whether this member shall have the items, unless the member
-            // has let go of the entry that says so. Then it asks for the group's state after a while.
+            // The leader will shortly announce whether this member is a witness, unless the member
+            // has discarded that entry. In that case, request the group state after a timeout.
             Some(Lack::Everything) if keeps_log.is_none() => {
                 copying.unsure_ms = (copying.unsure_ms + PAUSE_MS) % PATIENCE_MS;
                 match copying.unsure_ms == 0 && self.raft.leader().is_some() {
@@ -344,14 +348,15 @@ impl Group {
         }
     }
 
-    /// Whether the group has gone on without this member.
+    /// Returns true if this member was removed, or never learned the membership and has lost
+    /// contact with the group.
     fn has_copied(&self, shell: &Shell) -> bool {
         let knows_nobody = self.raft.members().voters.is_empty() && self.raft.leader().is_none();
         let is_orphaned = knows_nobody && shell.now_ms() > self.used_ms + ORPHANED_MS;
         self.raft.is_dismissed() || is_orphaned
     }
 
-    /// Lets go of the group. Only what matters to later votes stays, in case it comes back.
+    /// Leaves the group, keeping only the state needed to vote safely if this node rejoins.
     fn leave(&mut self, shell: &mut Shell) {
         let forgets = broken(Variant::LeaverForgets);
         let state = State {
@@ -371,7 +376,8 @@ impl Group {
         );
     }
 
-    /// The member to copy from: the leader, or else each other one in turn.
+    /// Picks the live replica to fetch from: first the leader, then each other member in turn.
+    /// Returns `None` if all are down.
     pub(super) fn source(&self, shell: &Shell, vain: usize) -> Option<NodeId> {
         let is_fit = |node: &NodeId| *node != shell.me.node && !shell.down.contains(node);
         let leader = self.raft.leader().map(|leader| leader.node);
@@ -409,7 +415,8 @@ impl Group {
         shell.talk(source, self.id, ask);
     }
 
-    /// The store has listed items that have to go.
+    /// Deletes the next batch of old items that the store has listed, or continues the transfer if
+    /// none remain.
     pub fn on_keys(&mut self, shell: &mut Shell, step: u64, reply: Result<StrictReply, String>) {
         let copying = self.copying.as_mut();
         let Some(copying) = copying.filter(|copying| copying.step == Step::Store(step)) else {
@@ -481,7 +488,7 @@ impl Group {
         let until = seen.max(page.until);
         copying.vain = 0;
         copying.lack = Some(copying.next_lack(page.next, until));
-        // What was applied before the next page was read may not be newer than that.
+        // Hold back later entries, because the applied state must not be newer than the next page.
         copying.may_apply = match copying.lack {
             Some(Lack::Entries { .. }) => Index::MAX,
             _ => applied.max(copying.given),
@@ -501,7 +508,7 @@ impl Group {
         self.hand_to_store(released);
     }
 
-    /// Has the store take over what was copied, after all that it got before.
+    /// Queues a store commit for a snapshot update, ordered after all earlier changes.
     fn commit_copied(&mut self, shell: &mut Shell, copied: Copied, saved: Option<u64>) {
         self.submit(shell);
         let step = (shell.dice)();
@@ -516,7 +523,7 @@ impl Group {
         self.work = Some(work);
     }
 
-    /// The store has taken over what was copied.
+    /// Continues or completes the transfer after the store has committed a snapshot update.
     pub fn on_copied(&mut self, shell: &mut Shell, step: u64) {
         let copying = self.copying.as_mut();
         let Some(copying) = copying.filter(|copying| copying.step == Step::Store(step)) else {

@@ -1,8 +1,9 @@
-//! What the leader of a group does for histories and indexes.
+//! Maintenance of table histories and secondary indexes on a group's leader.
 //!
-//! Nodes hear by gossip what a table derives, each in its own time. So that a leader that has not heard
-//! it leaves nothing out, a group *adopts* it with an entry of its log, and goes by that. Every request
-//! brings along what its node knows, and the leader adopts anything newer before it decides.
+//! Nodes learn table definitions through gossip, at different times. A group therefore records the
+//! definition in its log and follows that, so a leader with a stale catalog omits no rows. Each
+//! forwarded request carries the sender's definitions, and the leader logs any newer one before
+//! evaluating the request.
 
 use std::sync::Arc;
 
@@ -23,10 +24,11 @@ use super::serving::refuse;
 use super::shell::{Job, Served, Shell};
 use super::waits::Ready;
 
-/// How many bytes of rows may go with a transaction in one entry, which has to fit into a frame.
+/// The size limit of the derived rows of a single-group transaction, whose log entry must fit into
+/// a network frame.
 const MAX_ROW_BYTES: usize = 8 << 20;
 
-/// What a group derives.
+/// The history and index definitions that a leader has proposed.
 #[derive(Debug, Default)]
 pub(super) struct Deriving {
     /// The derivations that this leader has proposed. They override those in the group's state.
@@ -42,7 +44,8 @@ impl Group {
 }
 
 impl Shell {
-    /// The catalog, or another node, says what a table derives.
+    /// Records a table's derivation from the catalog or from a peer, if it is newer than the known
+    /// one.
     pub fn wish(&mut self, derivation: Arc<Derivation>) {
         let known = self.wished.get(&derivation.table);
         if known.is_none_or(|known| known.revision < derivation.revision) {
@@ -50,7 +53,8 @@ impl Shell {
         }
     }
 
-    /// What a leader has to know of the tables of a request.
+    /// Returns the derivations to send along with a request, one for each of its tables that has
+    /// any.
     pub fn wished_for(&self, request: &Request) -> Vec<Arc<Derivation>> {
         if self.wished.is_empty() || request.ask == Ask::Get || broken(Variant::WishStaysBehind) {
             return Vec::new();
@@ -67,8 +71,8 @@ impl Shell {
 }
 
 impl Group {
-    /// Logs what this node knows of a table, if that is newer than what the group does. Returns false if
-    /// there is too much under way.
+    /// Proposes this node's derivation of a table if it is newer than the group's. Returns false if
+    /// the proposal is rejected because of backpressure.
     pub(super) fn adopt(&mut self, shell: &Shell, table: TableId) -> bool {
         let Some(wished) = shell.wished.get(&table) else {
             return true;
@@ -93,7 +97,8 @@ impl Group {
         true
     }
 
-    /// The rows that go with the next write, which meets this row and comes of this request.
+    /// Computes the history, index and outbox rows for the next write. `before` is the item's
+    /// current row.
     pub(super) fn rows(
         &self,
         shell: &Shell,
@@ -129,8 +134,9 @@ impl Group {
         Ok(rows.writes)
     }
 
-    /// The rows that go with the writes of a transaction, which meet these items. None if one is refused,
-    /// or if they are too many for one entry: claims deal with both.
+    /// Computes the derived rows for a single-group transaction. Returns `None` if a write is
+    /// rejected or the rows are too large for one entry; the transaction then falls back to write
+    /// intents.
     pub(super) fn rows_of_all(
         &self,
         shell: &Shell,
@@ -156,7 +162,7 @@ impl Group {
         (bytes.sum::<usize>() <= MAX_ROW_BYTES).then_some(rows.writes)
     }
 
-    /// Proposes a write with its rows, in one entry.
+    /// Proposes a write and its derived rows as one log entry. Returns `None` under backpressure.
     pub(super) fn propose(
         &mut self,
         shell: &Shell,
@@ -172,7 +178,7 @@ impl Group {
         self.propose_all(shell, Command::Together(rows.clone()), &rows)
     }
 
-    /// Does a chore that needs no item. Returns the request if it is another one.
+    /// Executes a table-level index task. Returns any other request to the caller.
     pub(super) fn do_chore(&mut self, shell: &mut Shell, served: Served) -> Option<Served> {
         let request = &served.request;
         let (Ask::Chore(chore), table) = (&request.ask, request.key.table()) else {
@@ -193,7 +199,7 @@ impl Group {
         }
         let adopted = self.derivation(table);
         let built = adopted.iter().flat_map(|adopted| &adopted.built);
-        // What is committed stays true, so nobody has to confirm that this member still leads.
+        // Committed facts stay true, so the response needs no ReadIndex round.
         let ready = Ready {
             asker: served.asker,
             response: Response::Built(built.copied().collect()),
@@ -205,7 +211,7 @@ impl Group {
         None
     }
 
-    /// Logs that an index has entries for all items of the group.
+    /// Logs that an index's backfill is complete in this group. Returns false under backpressure.
     fn finish(&mut self, shell: &Shell, table: TableId, index: Option<Shelf>) -> bool {
         let (Some(adopted), Some(index)) = (self.derivation(table), index) else {
             return true;
@@ -215,7 +221,7 @@ impl Group {
         !is_news || self.log_adoption(shell, adopted)
     }
 
-    /// Logs that these rows go. Returns false if there is too much under way.
+    /// Proposes the deletion of these rows. Returns false under backpressure.
     pub(super) fn remove(&mut self, shell: &Shell, keys: &[ItemKey]) -> bool {
         let delete = |key: &ItemKey| Arc::new(unasked(key.clone(), Change::Delete, shell.time_us));
         let writes: Vec<Arc<Write>> = keys.iter().map(delete).collect();
@@ -223,7 +229,7 @@ impl Group {
         writes.is_empty() || self.propose_all(shell, command, &writes).is_some()
     }
 
-    /// A committed entry has these writes: some may be letters.
+    /// Schedules an outbox delivery on the leader if the committed writes include outbox records.
     pub(super) fn note_letters(&mut self, shell: &Shell, writes: &[Arc<Write>]) {
         let is_letter =
             |write: &Arc<Write>| Letter::is_key(&write.key) && write.change != Change::Delete;
@@ -232,7 +238,7 @@ impl Group {
         }
     }
 
-    /// Reads the records of a table's history that follow the reader's place.
+    /// Reads the history records of a table that follow the reader's cursor.
     pub(super) fn tell_history(&mut self, shell: &mut Shell, served: Served) {
         let table = served.request.key.table();
         let (Ask::History(_, following), Some(listing)) =
@@ -247,7 +253,8 @@ impl Group {
         let now = self.overlay.version(self.committed);
         match begin {
             Begin::Now => {
-                // When the reader has this place, the group has to keep what follows it.
+                // Wait for the derivation to commit, so that every change after the returned cursor
+                // is recorded.
                 let nothing = Response::Followed(Followed::nothing_since(now));
                 return self.tell(shell, served.asker, self.proposed, nothing);
             }
@@ -263,7 +270,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// The store has read them.
+    /// Responds to a history read with the records that the store has returned.
     pub(super) fn on_history(&mut self, shell: &mut Shell, served: &Served, reply: StrictReply) {
         let (StrictReply::Listed(found), Some(listing)) = (reply, listing(&served.request)) else {
             return refuse(shell, served, Refusal::ChangesGone);
@@ -284,7 +291,7 @@ impl Group {
     }
 }
 
-/// The records that a reader of a history wants.
+/// Builds the range scan for a history read. Returns `None` for any other request.
 fn listing(request: &Request) -> Option<Listing> {
     let (Ask::History(shelf, following), table) = (&request.ask, request.key.table()) else {
         return None;

@@ -1,12 +1,12 @@
-//! What becomes of a table's items when the table was deleted.
+//! Purges the items of dropped tables.
 //!
-//! Whoever deletes a table has every group log that. From this entry on the group takes no requests
-//! for the table, and the entry names the items that go with it, if they are few. Of more, the leader
-//! lets some go at a time. When the group's answers to requests for the table are old enough, it
-//! forgets them, too.
+//! The node that drops a table has every group log the drop. From that entry on, the group rejects
+//! requests for the table. The entry lists the first batch of items to delete, and the leader
+//! deletes any others in further batches. The table's deduplication records are expired once they
+//! are old enough.
 //!
-//! Promises: all members let go of the same items at the same entry; what is left is in the group's
-//! state, so the next leader goes on with it, also after a restart.
+//! Guarantees: all members delete the same items at the same log index. The progress is part of the
+//! replicated state, so the purge resumes after a leader change or restart.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,59 +23,61 @@ use super::serving::{FORGET_EVERY_US, refuse};
 use super::shell::{Job, Served, Shell};
 use super::waits::Ready;
 
-/// How many items go with one entry, and about how many bytes of keys: a millisecond or two of a disk.
+/// The item count and approximate key bytes that one log entry deletes: a millisecond or two of
+/// disk time.
 const TOGETHER: u32 = 500;
 const TOGETHER_BYTES: u32 = 64 << 10;
-/// In how many groups a node lets go of items at the same time.
+/// How many groups of a node purge items concurrently.
 const AT_ONCE: usize = 8;
-/// How often it goes on with that, in milliseconds. Requests of clients come between.
+/// The interval between purge batches, in milliseconds, which leaves time for client requests.
 const PAUSE_MS: u64 = 50;
-/// How often it looks whether answers are old enough, in milliseconds.
+/// How often a node checks whether the deduplication records of dropped tables can expire, in
+/// milliseconds.
 const LOOK_MS: u64 = 1_000;
 
-/// What a group knows of deleted tables.
+/// A leader's volatile state for purging dropped tables.
 #[derive(Debug, Default)]
 pub(super) struct Dropping {
-    /// The tables of which this leader has logged the end.
+    /// The tables whose drop this leader has proposed.
     proposed: BTreeSet<TableId>,
-    /// The entry of the last step. The next one begins when the store has applied it.
+    /// The log index of the last purge batch. The next batch starts once the store has applied it.
     step: Index,
 }
 
 impl Dropping {
-    /// Another member leads, or none: what was under way may not happen.
+    /// Resets the state after a leadership change, since pending proposals may never commit.
     pub fn follow(&mut self) {
         self.proposed.clear();
         self.step = 0;
     }
 }
 
-/// Which groups of a node have something left of deleted tables.
+/// Tracks the groups of a node that still hold data of dropped tables.
 #[derive(Debug, Default)]
 pub(super) struct Drops {
     groups: BTreeSet<Partition>,
-    /// When the node goes on with them.
+    /// When the next purge step is due.
     due_ms: u64,
-    /// Whether the store should look for what belongs to nobody any more.
+    /// True if the store should run a garbage collection pass.
     cleans: bool,
     is_cleaning: bool,
 }
 
 impl Drops {
-    /// Begins with what the store has of the groups.
+    /// Finds the unfinished purges in the groups' stored state.
     pub fn new<'s>(groups: impl Iterator<Item = &'s Saved>) -> Self {
         let mut drops = Drops::default();
         for saved in groups {
             if has_rest(&saved.ended, saved.forgotten_us) {
                 drops.groups.insert(saved.group);
             }
-            // The node may have ended while the store was busy with it.
+            // The node may have stopped during garbage collection.
             drops.cleans |= !saved.ended.is_empty();
         }
         drops
     }
 
-    /// Something is left in this group.
+    /// Schedules a purge of the group and a garbage collection pass.
     pub fn add(&mut self, group: Partition) {
         self.groups.insert(group);
         (self.cleans, self.due_ms) = (true, 0);
@@ -86,7 +88,7 @@ impl Drops {
     }
 }
 
-/// Whether a group has items of deleted tables, or answers to requests for them.
+/// Returns true if a group still has items or deduplication records of dropped tables.
 fn has_rest(ended: &Ended, forgotten_us: u64) -> bool {
     ended.unfinished().is_some() || !ended.is_empty() && ended.last_us() >= forgotten_us
 }
@@ -97,13 +99,13 @@ impl Group {
         self.state.ended.has(table) || self.dropping.proposed.contains(&table)
     }
 
-    /// The table of this request's key was deleted.
+    /// Handles a request to drop the table of the request's key.
     pub(super) fn drop_table(&mut self, shell: &mut Shell, served: Served) {
         let table = served.request.key.table();
         self.look_for_rest(shell, table, Some(served));
     }
 
-    /// Reads which items of a deleted table are left.
+    /// Scans for the next batch of a dropped table's items.
     fn look_for_rest(&mut self, shell: &mut Shell, table: TableId, served: Option<Served>) {
         let read = StrictRequest::List {
             group: self.id,
@@ -121,7 +123,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// The store has read that.
+    /// Handles the scanned batch of a dropped table's items by proposing their deletion.
     pub fn on_rest(
         &mut self,
         shell: &mut Shell,
@@ -137,14 +139,14 @@ impl Group {
             }
             (Ok(StrictReply::Listed(found)), served) => self.log_drop(shell, table, served, found),
             (Err(error), Some(served)) => refuse(shell, &served, Refusal::Storage(error)),
-            // What cannot be read waits for the next leader.
+            // After a failed background read, the purge is left to the next leader.
             (_, _) => {}
         }
         self.overlay.end_read(job);
         self.carry_out(shell);
     }
 
-    /// Logs that the table was deleted, and that these items go.
+    /// Proposes an entry that drops the table and deletes the scanned items.
     fn log_drop(
         &mut self,
         shell: &mut Shell,
@@ -153,7 +155,8 @@ impl Group {
         found: Listed,
     ) {
         let mut keys: BTreeSet<ItemKey> = found.items.into_iter().map(|(key, _)| key).collect();
-        // Also what the store may not show yet. Nothing is written after this entry.
+        // Include writes that the store has not applied yet. No write to the table can follow this
+        // entry.
         let newer = self.overlay.items(&KeyRange::of_table(table), Index::MAX);
         let is_last = found.reached.is_none() && newer.len() <= TOGETHER as usize;
         if is_last {
@@ -188,7 +191,7 @@ impl Group {
         give(shell, given);
     }
 
-    /// Whether the request is for a table that was deleted, and must be refused.
+    /// Returns true if the request accesses a dropped table and must be rejected.
     pub(super) fn is_too_late(&self, served: &Served) -> bool {
         let request = &served.request;
         match &request.ask {
@@ -201,8 +204,8 @@ impl Group {
         }
     }
 
-    /// Goes on with what is left of deleted tables, if this member leads. Returns whether it is busy
-    /// with items; none if nothing is left.
+    /// Runs the next purge step if this member is the leader. Returns whether it is deleting items,
+    /// or `None` if the purge is complete.
     fn go_on_dropping(&mut self, shell: &mut Shell) -> Option<bool> {
         let ended = &self.state.ended;
         if !has_rest(ended, self.state.forgotten_us) {
@@ -235,7 +238,7 @@ impl Group {
 }
 
 impl Groups {
-    /// Goes on with what is left of deleted tables.
+    /// Advances the purges of dropped tables and the store's garbage collection, if due.
     pub(super) fn go_on_dropping(&mut self) {
         let now_ms = self.shell.now_ms();
         if self.shell.founding == 0 || !self.shell.drops.is_due(now_ms) {
@@ -265,7 +268,7 @@ impl Groups {
         }
     }
 
-    /// The store has looked for some of what belongs to nobody any more.
+    /// Handles the result of a garbage collection pass, and schedules another unless it finished.
     pub(super) fn on_cleaned(&mut self, reply: Result<StrictReply, String>) {
         let drops = &mut self.shell.drops;
         drops.is_cleaning = false;

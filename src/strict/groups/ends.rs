@@ -1,12 +1,12 @@
-//! Items that end: when a leader calls one ended, and how a node finds them.
+//! TTL expiry: when a leader considers an item expired, and how a node finds expired items.
 //!
-//! An item's end is a write, on the condition that its time is over. Whoever reads or writes the
-//! item has its leader log the end first. For the others, each node asks its store now and then for
-//! what has ended, and reads it in the groups that it leads.
+//! Expiry is a logged write. When a request encounters an expired item, the leader logs the expiry
+//! first. In addition, each node periodically asks its store for expired items, and reads them in
+//! the groups that it leads.
 //!
-//! Promises: a lock is never ended before its time has passed for its holder, whatever clocks do.
-//! Ends go by the cluster's time; what ends soon after it was written must also have lasted that
-//! long by the leader's steady clock. A new leader does not know when that began, and counts anew.
+//! Guarantees: a lock never expires early for its holder, even if wall clocks jump. Expiry uses the
+//! cluster time, but a short TTL must also have elapsed on the leader's monotonic clock. A new
+//! leader does not know when that TTL started, so it restarts it.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -18,28 +18,27 @@ use super::super::storage::{StrictReply, StrictRequest};
 use super::Groups;
 use super::shell::{Asker, Job, Served};
 
-/// What ends within this time after it was written is a lock or a lease, and counted by the steady
-/// clock, too, in microseconds. A failover makes such items live longer by this much at most.
+/// A TTL of up to this many microseconds is treated as a lock or lease, and is also measured on the
+/// monotonic clock. A failover extends such an item's lifetime by at most this much.
 const SOON_US: u64 = 10 * 60 * 1_000_000;
-/// How many writes share a mark: those within this time, in milliseconds. Their items may end late
-/// by as much. A leader has 2,400 marks at most.
+/// Lease writes within this many milliseconds share one bucket, and may expire late by as much. A
+/// leader has at most 2,400 buckets.
 const TOGETHER_MS: u64 = 250;
-/// The pause before a node looks again for ended items that are still there, in milliseconds: they
-/// are to be gone within a second.
+/// The delay before a node checks again for remaining expired items, in milliseconds. Expired items
+/// should be deleted within a second.
 const PAUSE_MS: u64 = 400;
-/// How many ended items a node looks for at a time: as many reads as a store does in some
-/// hundredths of a second.
+/// How many expired items a node fetches at a time: a few tens of milliseconds of store reads.
 const TOGETHER: usize = 1_000;
 
-/// When a leader wrote the items that end soon, by its steady clock.
+/// Records when a leader wrote items with short TTLs, on its monotonic clock.
 #[derive(Debug, Default)]
 pub(super) struct Steady {
-    /// Since when this member leads.
+    /// When this member became the leader.
     since_ms: u64,
     marks: VecDeque<Mark>,
 }
 
-/// The items with versions from `first` to `last` were written at this time, or shortly before.
+/// A range of item versions that were written at or shortly before `last_write_ms`.
 #[derive(Debug)]
 struct Mark {
     first: Version,
@@ -49,13 +48,13 @@ struct Mark {
 }
 
 impl Steady {
-    /// This member begins to lead.
+    /// Restarts all leases, because a new leader does not know when they began.
     pub fn lead(&mut self, now_ms: u64) {
         self.since_ms = now_ms;
         self.marks.clear();
     }
 
-    /// The leader writes an item with this end.
+    /// Records the write of an item with a TTL. Long TTLs are not tracked.
     pub fn note(&mut self, now_ms: u64, version: Version, (now_us, ends_us): (u64, u64)) {
         if ends_us.saturating_sub(now_us) > SOON_US {
             return;
@@ -75,7 +74,8 @@ impl Steady {
         }
     }
 
-    /// Whether the item's time is over: `now_us` is the cluster's time.
+    /// Returns true if the item has expired by the cluster time `now_us` and, for a short TTL, also
+    /// by the monotonic clock.
     pub fn is_over(&self, item: &Item, now_ms: u64, now_us: u64) -> bool {
         let Some(ends_us) = item.ends_us.filter(|ends_us| *ends_us <= now_us) else {
             return false;
@@ -96,48 +96,49 @@ impl Steady {
     }
 }
 
-/// How a node finds what has ended.
+/// The state of a node's background search for expired items.
 #[derive(Debug)]
 pub(super) struct Sweep {
-    /// When the next item ends, in microseconds since the Unix epoch; none if nothing ends.
+    /// The earliest expiry time, in microseconds since the Unix epoch, or `None` if no item has a
+    /// TTL.
     next_us: Option<u64>,
-    /// The next end among those that were written since the store was asked.
+    /// The earliest expiry time among the items written since the last store query began.
     noted_us: Option<u64>,
     is_asked: bool,
-    /// The node looks for ends from this one on.
+    /// The expiry time at which the next store query starts.
     from_us: u64,
-    /// When it may look again, by its steady clock.
+    /// The earliest time for the next store query, on the monotonic clock.
     look_ms: u64,
 }
 
 impl Default for Sweep {
-    /// A node that has just started knows nothing, and looks.
+    /// Starts with a sweep due immediately, since no expiry times are known after startup.
     fn default() -> Self {
         Sweep { next_us: Some(0), noted_us: None, is_asked: false, from_us: 0, look_ms: 0 }
     }
 }
 
 impl Sweep {
-    /// The store has an item with this end now.
+    /// Records the expiry time of a newly stored item.
     pub fn note(&mut self, ends_us: u64) {
         let earliest = |known: Option<u64>| Some(known.map_or(ends_us, |known| known.min(ends_us)));
         self.next_us = earliest(self.next_us);
         self.noted_us = earliest(self.noted_us);
     }
 
-    /// Whether it is time to ask the store.
+    /// Returns true if the store should be queried for expired items now.
     fn is_due(&self, now_ms: u64, now_us: u64) -> bool {
         let is_time = self.next_us.is_some_and(|next_us| next_us <= now_us);
         is_time && !self.is_asked && now_ms >= self.look_ms
     }
 
-    /// The store has these ends, in their order.
+    /// Schedules the next query from the store's result, which is sorted by expiry time.
     fn found(&mut self, now_ms: u64, now_us: u64, ends: &[(u64, Partition, ItemKey)]) {
         self.is_asked = false;
         let due = ends.partition_point(|(ends_us, ..)| *ends_us <= now_us);
         if let (true, Some((last_us, ..))) = (due == TOGETHER, ends.last()) {
-            // There may be more. Of more that end at the same moment, the rest has its turn when
-            // these are gone.
+            // The batch is full, so more may follow. If a whole batch shares one expiry time, skip
+            // ahead; a later pass finds the rest.
             let is_stuck = *last_us == self.from_us;
             self.from_us = last_us + u64::from(is_stuck);
             return;
@@ -154,7 +155,7 @@ impl Sweep {
 }
 
 impl Groups {
-    /// Looks for ended items, if there should be some.
+    /// Queries the store for expired items, if any are expected.
     pub(super) fn sweep(&mut self) {
         let (now_ms, now_us) = (self.shell.now_ms(), self.shell.time_us);
         let sweep = &mut self.shell.sweep;
@@ -166,12 +167,12 @@ impl Groups {
         self.shell.store(ends, Job::Ends);
     }
 
-    /// The store said what ends next. A leader that reads an ended item has it removed.
+    /// Reads each expired item that the store has reported, which makes its leader delete it.
     pub(super) fn on_ends(&mut self, reply: Result<StrictReply, String>) {
         let (now_ms, now_us) = (self.shell.now_ms(), self.shell.time_us);
         let ends = match reply {
             Ok(StrictReply::Ends(ends)) => ends,
-            // The store says by itself what is wrong with it.
+            // The store logs its own errors.
             _ => {
                 self.shell.sweep.is_asked = false;
                 self.shell.sweep.look_ms = now_ms + PAUSE_MS;
@@ -192,11 +193,11 @@ impl Groups {
         }
     }
 
-    /// A read that no client waits for.
+    /// Creates a read request that has no client.
     fn unasked(&self, partition: Partition, key: ItemKey) -> Served {
         let request = Request { partition, key, ask: Ask::Get, attempt: Attempt::UNNAMED };
         Served {
-            // Questions of clients have higher numbers.
+            // RPC id 0 is reserved for internal reads; client requests have higher ids.
             asker: Asker { node: self.shell.me.node, question: 0 },
             request: Arc::new(request),
             deadline_ms: self.shell.now_ms() + PAUSE_MS,

@@ -1,12 +1,12 @@
-//! Which items changed.
+//! The change feed of a Raft group.
 //!
-//! A group begins to note the changes of a table when a reader asks for them for the first time.
-//! Its members note them with the writes, so each of them can go on where another one was. The order
-//! is that of the group's versions.
+//! A group starts tracking a table's changes when the first reader requests them. Every member
+//! stores the change records together with the writes, so a cursor is valid on any replica. Changes
+//! are ordered by group version.
 //!
-//! Promises: a reader gets each item in its last committed state, never an older one after a newer
-//! one, and misses no change that follows its place. No round of confirmations is needed for that:
-//! a member that leads no more knows fewer changes, and none that is taken back.
+//! Guarantees: a reader gets each item in its latest committed state, never an older state after a
+//! newer one, and misses no change after its cursor. ReadIndex is not needed: a deposed leader
+//! knows fewer changes, but only committed ones.
 
 use super::super::entry::{Change, Command};
 use super::super::id::TableId;
@@ -21,7 +21,7 @@ use super::shell::{Job, Served, Shell};
 use super::waits::Ready;
 
 impl Group {
-    /// Takes the question of a reader of changes.
+    /// Handles a change feed request.
     pub(super) fn tell_changes(&mut self, shell: &mut Shell, served: Served) {
         let Ask::Follow(following) = &served.request.ask else {
             return;
@@ -49,7 +49,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// The group notes the table's changes from now on, and the reader begins there.
+    /// Proposes to track a table's changes, and responds with a cursor at that entry.
     fn begin_notes(&mut self, shell: &mut Shell, served: Served, table: TableId) {
         if let Ask::Follow(following) = &served.request.ask
             && let Begin::After(_) = following.begin
@@ -72,7 +72,7 @@ impl Group {
         give(shell, given);
     }
 
-    /// The store has read which items changed.
+    /// Handles the store's reply to a change feed or history read.
     pub fn on_changes(
         &mut self,
         shell: &mut Shell,
@@ -96,15 +96,16 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// Adds the changes that the store may not show yet.
+    /// Extends a batch from the store with committed changes that the store may not have applied
+    /// yet.
     fn with_newest(&self, table: TableId, following: &Following, found: Followed) -> Followed {
         let mut told = found;
-        // What has changed again comes at its last change.
+        // An item that has changed again is reported only at its latest change.
         let is_last = |changed: &Changed| {
             let newest = self.overlay.changed(&changed.key, self.committed);
             newest.is_none_or(|newest| newest <= changed.at)
         };
-        // What a transaction has is noted again when that is over.
+        // Skip write intents. Resolving an intent produces another change record.
         let is_free = |changed: &Changed| match &changed.left {
             Left::Item(item) => !is_claimed(item),
             Left::Nothing | Left::Ended => true,
@@ -154,7 +155,7 @@ fn nothing_since(reached: Version) -> Response {
 }
 
 impl Changed {
-    /// About how many bytes it takes.
+    /// Returns the approximate size of the change in bytes.
     pub fn size_bytes(&self) -> usize {
         match &self.left {
             Left::Item(item) => size_bytes(&self.key, item),

@@ -1,16 +1,16 @@
-//! How groups begin to exist: one decision founds all of them, for good.
+//! Bootstrap: a single, permanent decision that creates all Raft groups.
 //!
-//! This is Paxos (Lamport, *Paxos Made Simple*, 2001) for a single value, with one difference: both
-//! phases need *every* node of the layout. Nodes may know layouts of different sizes while others
-//! join, and two of them share a node as long as nobody replaces all nodes at once, where two
-//! majorities need not. Who comes later is told what was decided, or finishes what was accepted.
+//! This is single-decree Paxos (Lamport, *Paxos Made Simple*, 2001), except that both phases
+//! require *every* node of the layout. While nodes join, they may know layouts of different sizes.
+//! Majorities of two such layouts need not intersect, but the full layouts do, unless all nodes are
+//! replaced at once. A later proposer learns the decision, or completes an accepted proposal.
 //!
-//! When a majority of some groups' members is gone for good, those who are left decide in the same way
-//! who founds these groups anew, see `recovering.rs`. Each such decision follows on the last one, and has
-//! ballots of its own.
+//! After the permanent loss of a group's majority, the surviving nodes use the same protocol to
+//! decide a forced reconfiguration (see the `recovery` module). Each such decision names its
+//! predecessor and has its own ballots.
 //!
-//! Promises: no two nodes ever know different foundings that follow on the same one, whoever crashes.
-//! What a node promised or accepted is on disk before it says so.
+//! Guarantees: despite crashes, no two nodes ever learn different decisions with the same
+//! predecessor. A node persists its promises and accepted proposals before it responds.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,57 +24,58 @@ use super::super::well_formed::{MAX_MEMBERS, in_range};
 use super::looks::Holding;
 use super::recovering::Anew;
 
-/// How long a node waits for the others before it begins again, in milliseconds. Rounds take a few
-/// syncs of each disk. The node with the lowest id begins, and each other one waits as much longer.
+/// How long a proposer waits before starting a new round, in milliseconds. A round takes a few
+/// fsyncs per node. The node with the lowest id starts first, and the others are staggered by this
+/// interval.
 const PATIENCE_MS: u64 = 500;
 
-/// What was decided.
+/// The value that the bootstrap Paxos decides: the initial or forced membership of the Raft groups.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(in super::super) struct Founded {
-    /// A random number that is a part of every message between groups.
+    /// The random bootstrap id, which every message between groups carries.
     pub id: u64,
-    /// The founding that this one follows on; 0 for the first.
+    /// The id of the preceding decision, or 0 for the initial bootstrap.
     pub after: u64,
-    /// The cluster that it is for.
+    /// The id of the cluster that the decision belongs to.
     pub cluster: u64,
-    /// Whether that cluster was made of copies of another one's disks. The copies may be of different
-    /// moments, so each group has to be founded anew.
+    /// True if the cluster was cloned from another cluster's disks. The disk copies may date from
+    /// different times, so every group needs a forced reconfiguration.
     pub is_copy: bool,
-    /// By how much versions exceed the indexes of their entries: the microseconds since 1970, so
-    /// that they exceed those of whatever was there before.
+    /// The offset between log indexes and item versions. Based on the Unix time in microseconds, so
+    /// that versions exceed all earlier ones.
     pub offset: u64,
-    /// Those who decided.
+    /// The members that took part in the decision.
     pub members: Vec<Member>,
-    /// The members of each partition that it founds, in the order of the partitions, as places in
-    /// `members`, the preferred leader first.
+    /// The voters of each created group, as indexes into `members` with the preferred leader first.
+    /// Sorted by partition.
     pub groups: Vec<(Partition, Vec<u16>)>,
-    /// The groups that were founded anew, by this founding or an earlier one, in their order.
+    /// The groups that this or an earlier decision forcibly reconfigured, sorted by partition.
     pub anew: Vec<Anew>,
 }
 
-/// The number of an attempt to found: a later one has a greater number.
+/// A Paxos ballot. Later rounds have higher ballots.
 #[derive(
     Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize,
 )]
 pub(in super::super) struct Ballot {
-    /// The id of the last founding. Only attempts that follow on the same one are compared.
+    /// The id of the last decision. Only ballots with the same predecessor are compared.
     pub after: u64,
     pub number: u64,
     pub by: u64,
 }
 
-/// What a node must not forget.
+/// A node's durable Paxos state for the bootstrap.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub(super) struct Note {
-    /// What was decided last.
+    /// The latest decision that this node has learned.
     pub last: Option<Founded>,
-    /// The node takes part in no lower ballot.
+    /// The highest promised ballot. The node rejects lower ones.
     pub promised: Ballot,
-    /// What it accepted since `last`, if anything.
+    /// The proposal accepted since `last_decision`, if any.
     pub accepted: Option<(Ballot, Founded)>,
 }
 
-/// What nodes say to each other about the founding.
+/// A message of the bootstrap Paxos or of a replication status check.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(in super::super) enum Message {
     Prepare {
@@ -84,7 +85,7 @@ pub(in super::super) enum Message {
         ballot: Ballot,
         life: u64,
         accepted: Option<(Ballot, Founded)>,
-        /// What the sender has of the groups that were founded before.
+        /// The state of the sender's replicas of existing groups.
         holdings: Vec<Holding>,
     },
     Accept {
@@ -94,21 +95,21 @@ pub(in super::super) enum Message {
     Accepted {
         ballot: Ballot,
     },
-    /// The receiver's ballot is too low: this one was promised.
+    /// Sent by an acceptor that has already promised this higher ballot.
     Outbid {
         promised: Ballot,
     },
     Decided {
         founded: Founded,
     },
-    /// Asks what the receiver holds of the groups that were founded, see `looks.rs`.
+    /// Sent by a node that runs a status check, to request the state of the receiver's replicas.
     Look {
         number: u64,
     },
-    /// The answer, with the same number.
+    /// Sent in response to `StatusRequest`, with the same id.
     Holds {
         number: u64,
-        /// The id of the founding that the sender knows, or 0.
+        /// The sender's bootstrap id, or 0 before the bootstrap.
         founding: u64,
         life: u64,
         holdings: Vec<Holding>,
@@ -135,7 +136,7 @@ impl Message {
             }
     }
 
-    /// The attempt that it belongs to.
+    /// Returns the message's ballot, or `None` if it is not part of a Paxos round.
     fn ballot(&self) -> Option<Ballot> {
         match self {
             Message::Prepare { ballot }
@@ -147,13 +148,14 @@ impl Message {
         }
     }
 
-    /// Whether the answer says what the receiver holds.
+    /// Returns true for the `Prepare` of a forced reconfiguration, whose response must include
+    /// replica reports.
     pub fn asks_for_holdings(&self) -> bool {
         matches!(self, Message::Prepare { ballot } if ballot.after != 0)
     }
 }
 
-/// What the node should be founding, see [`Event::Wanted`](super::Event::Wanted).
+/// The desired placement of partitions, see [`Event::LayoutChanged`](super::Event::LayoutChanged).
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub(super) struct Wish {
     pub owners: Vec<(Partition, Vec<NodeId>)>,
@@ -161,14 +163,14 @@ pub(super) struct Wish {
     pub cluster: u64,
 }
 
-/// An attempt of this node.
+/// The proposer's state for one Paxos round.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 struct Attempt {
     ballot: Ballot,
-    /// All that must take part.
+    /// The nodes that must all take part in the round.
     nodes: Vec<NodeId>,
     promises: BTreeMap<Member, Vec<Holding>>,
-    /// The highest ballot that one of them had accepted something in.
+    /// The accepted proposal with the highest ballot among the promises.
     accepted: Option<(Ballot, Founded)>,
     proposed: Option<Founded>,
     accepted_by: BTreeSet<NodeId>,
@@ -186,38 +188,40 @@ impl Attempt {
     }
 }
 
-/// What a node needs to answer or to propose.
+/// The inputs that the bootstrap state machine needs to handle a message.
 pub(super) struct Means {
-    /// The present time, in microseconds since the Unix epoch.
+    /// The current time, in microseconds since the Unix epoch.
     pub now_us: u64,
-    /// The same by the steady clock, in milliseconds.
+    /// The monotonic clock, in milliseconds.
     pub now_ms: u64,
-    /// A random number, in case this node proposes.
+    /// A random bootstrap id, used if this node makes a new proposal.
     pub id: u64,
-    /// What this node has, if the message [asks for that](Message::asks_for_holdings).
+    /// The state of the local replicas, if the message [requests
+    /// it](BootstrapMessage::requests_reports).
     pub holdings: Vec<Holding>,
 }
 
-/// The messages that a step asks for. They must wait until the note is on disk.
+/// Bootstrap messages with their recipients. They must not be sent before the bootstrap record is
+/// durable.
 pub(super) type Letters = Vec<(NodeId, Message)>;
 
-/// What a node knows of the founding.
+/// A node's bootstrap state machine: Paxos proposer, acceptor and learner.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub(super) struct Founding {
     me: Member,
     note: Note,
     wish: Wish,
     attempt: Option<Attempt>,
-    /// The nodes that are gone for good, while this node has the others found groups anew.
+    /// The permanently lost nodes, while this node is proposing a forced reconfiguration.
     lost: Option<Vec<NodeId>>,
-    /// When this node begins an attempt, if nothing was decided by then.
+    /// When this node starts a Paxos round, unless a decision is reached first.
     next_ms: u64,
     highest: u64,
 }
 
 impl Founding {
-    /// With the note that the store kept. An unreadable one is an error: whoever forgets what it
-    /// accepted could take part in a second founding.
+    /// Restores the state machine from its stored record. Fails if the record cannot be decoded,
+    /// because an acceptor that lost its state could allow a second decision.
     pub fn new(me: Member, kept: Option<&Bytes>) -> Result<Self, String> {
         let note = match kept {
             None => Note::default(),
@@ -226,7 +230,7 @@ impl Founding {
         Ok(Founding { note, ..Founding::unknown(me) })
     }
 
-    /// For a node that has not heard of any founding.
+    /// Creates the state machine of a node that knows of no bootstrap.
     pub fn unknown(me: Member) -> Self {
         Founding {
             me,
@@ -239,55 +243,56 @@ impl Founding {
         }
     }
 
-    /// What was decided last, if this node knows that.
+    /// Returns the latest known decision, or `None` before the bootstrap.
     pub fn founded(&self) -> Option<&Founded> {
         self.note.last.as_ref()
     }
 
-    /// The id of that, or 0.
+    /// Returns the id of the latest decision, or 0 before the bootstrap.
     fn last(&self) -> u64 {
         self.founded().map_or(0, |founded| founded.id)
     }
 
-    /// The note, as the store should keep it.
+    /// Encodes the durable Paxos state for the store.
     pub fn note(&self) -> Bytes {
         let bytes = postcard::to_stdvec(&self.note).expect("a note can be written to memory");
         bytes.into()
     }
 
-    /// Whether this node takes part in a cluster that wants strict tables.
+    /// Returns true if the cluster has strict tables and its layout includes this node.
     pub fn is_wanted(&self) -> bool {
         self.wish.nodes.contains(&self.me.node)
     }
 
-    /// Whether something may be decided soon that this node does not know yet.
+    /// Returns true if a bootstrap or forced reconfiguration is still undecided, as far as this
+    /// node knows.
     pub fn is_open(&self) -> bool {
         let has_begun = self.lost.is_some() || self.note.accepted.is_some();
         self.is_wanted() && (self.note.last.is_none() || has_begun)
     }
 
-    /// Whether it is time for [`Founding::on_time`]. `lags`: the groups do not know yet what was
-    /// decided.
+    /// Returns true if [`Bootstrap::start_round`] is due. `has_unapplied_decision` means that the
+    /// groups do not reflect the latest decision yet.
     pub fn is_due(&self, now_ms: u64, lags: bool) -> bool {
         (self.is_open() || lags) && now_ms >= self.next_ms
     }
 
-    /// How many nodes take part in the present attempt, and how many there are.
+    /// Returns how many nodes have promised in the current round, and the total number of nodes.
     pub fn progress(&self) -> (usize, usize) {
         let attempt = self.attempt.as_ref();
         let promised = attempt.map_or(0, |attempt| attempt.promises.len());
         (promised, self.wish.nodes.len())
     }
 
-    /// What the node should be founding, or has founded.
+    /// Returns the desired placement of partitions.
     pub fn wish(&self) -> &Wish {
         &self.wish
     }
 
-    /// Strict tables are wanted, on these nodes.
+    /// Sets the desired placement, and restarts the Paxos round if the set of nodes has changed.
     pub fn on_wish(&mut self, now_ms: u64, wish: Wish) {
         if self.wish.nodes != wish.nodes {
-            // The new nodes have to take part as well.
+            // Abandon the current round, because the new nodes must take part too.
             self.attempt = None;
             let lower = wish.nodes.iter().filter(|node| **node < self.me.node);
             self.next_ms = now_ms + PATIENCE_MS * lower.count() as u64;
@@ -295,8 +300,8 @@ impl Founding {
         self.wish = wish;
     }
 
-    /// If the last founding was for another cluster, this node has a copy of a disk there: what it
-    /// knows is a founding of its own, which all such copies know. Returns whether that is so.
+    /// Detects a disk cloned from another cluster, and derives a new decision deterministically, so
+    /// that all clones agree on it. Returns false if the disk is not a clone.
     pub fn set_apart(&mut self) -> bool {
         let cluster = self.wish.cluster;
         let last = self.note.last.take_if(|last| last.cluster != cluster);
@@ -316,33 +321,33 @@ impl Founding {
         true
     }
 
-    /// These nodes are gone for good: has the others found anew what cannot go on without them. With
-    /// none, it gives that up.
+    /// Starts a forced reconfiguration without the permanently lost nodes. `None` cancels it.
     pub fn recover(&mut self, now_ms: u64, lost: Option<Vec<NodeId>>) {
         self.lost = lost;
         self.attempt = None;
         self.next_ms = now_ms;
     }
 
-    /// Whether that is under way.
+    /// Returns true while this node is proposing a forced reconfiguration.
     pub fn is_recovering(&self) -> bool {
         self.lost.is_some()
     }
 
-    /// Another node knows of a founding: this one asks at once.
+    /// Makes the next Paxos round due immediately, unless one is running.
     pub fn on_rumour(&mut self, now_ms: u64) {
         if self.attempt.is_none() {
             self.next_ms = now_ms;
         }
     }
 
-    /// The nodes that must take part in this node's next attempt.
+    /// Returns the nodes that must take part in the next round, or `None` if there is nothing to
+    /// decide.
     fn participants(&self) -> Option<Vec<NodeId>> {
         let nodes = self.wish.nodes.iter().copied();
         match (&self.lost, &self.note.accepted) {
             _ if self.note.last.is_none() => Some(nodes.collect()),
             (Some(lost), _) => Some(nodes.filter(|node| !lost.contains(node)).collect()),
-            // Others may know already that this was decided.
+            // Complete the accepted proposal, which other nodes may already consider decided.
             (None, Some((_, founded))) => {
                 let members = founded.members.iter();
                 Some(members.map(|member| member.node).collect())
@@ -351,7 +356,7 @@ impl Founding {
         }
     }
 
-    /// Begins an attempt, unless the others were heard.
+    /// Starts a Paxos round with a new ballot, if there is anything to decide.
     pub fn on_time(&mut self, now_ms: u64, dice: &mut dyn FnMut() -> u64, letters: &mut Letters) {
         self.next_ms = now_ms + PATIENCE_MS + dice() % PATIENCE_MS;
         let Some(nodes) = self.participants() else {
@@ -371,7 +376,7 @@ impl Founding {
         self.attempt = Some(attempt);
     }
 
-    /// Takes a message, also one of this node to itself.
+    /// Handles a Paxos message from a peer or from this node itself.
     pub fn on_message(
         &mut self,
         from: NodeId,
@@ -400,7 +405,7 @@ impl Founding {
             Message::Accept { ballot, founded } if ballot >= self.note.promised => {
                 self.note.promised = ballot;
                 self.note.accepted = Some((ballot, founded));
-                // Whoever proposed it needs a moment.
+                // Give the proposer time to finish before competing with it.
                 self.next_ms = self.next_ms.max(means.now_ms + PATIENCE_MS);
                 letters.push((from, Message::Accepted { ballot }));
             }
@@ -424,12 +429,12 @@ impl Founding {
             Message::Accepted { ballot } => self.on_accepted(ballot, from, letters),
             Message::Outbid { promised } => self.highest = self.highest.max(promised.number),
             Message::Decided { founded } => self.decide(founded),
-            // These change nothing.
+            // Status messages do not affect the Paxos state.
             Message::Look { .. } | Message::Holds { .. } => {}
         }
     }
 
-    /// Proposes something, if all have promised.
+    /// Starts phase 2 of Paxos once all nodes have promised.
     fn propose(&mut self, means: &Means, letters: &mut Letters) {
         let Some(attempt) = self.attempt.as_mut().filter(|it| it.have_promised()) else {
             return;
@@ -441,7 +446,7 @@ impl Founding {
             (None, Some(last)) => last.renewed(means, promises, &wish.owners),
         };
         let Some(founded) = founded else {
-            // All groups can go on as they are.
+            // Every group still has a quorum, so no reconfiguration is needed.
             self.recover(self.next_ms, None);
             return;
         };
@@ -465,8 +470,9 @@ impl Founding {
         }
     }
 
-    /// This was decided. It counts if it follows on what this node knows, or if that is nothing, or no
-    /// more than every copy of a disk knows: those that came earlier may have founded groups many times.
+    /// Learns a decision if it succeeds the last known one, or if none is known. A freshly cloned
+    /// node also accepts any later decision of its cluster, since earlier clones may have
+    /// reconfigured several times.
     fn decide(&mut self, founded: Founded) {
         let is_late_copy = |last: &Founded| {
             let is_later = founded.cluster == last.cluster && !founded.anew.is_empty();
@@ -517,14 +523,14 @@ impl Founded {
         }
     }
 
-    /// The members of a partition at its founding, the preferred leader first.
+    /// Returns the initial members of a partition, preferred leader first.
     pub fn members(&self, group: Partition) -> impl Iterator<Item = Member> + Clone {
         let found = (self.groups).binary_search_by_key(&group, |(partition, _)| *partition);
         let places = found.map_or(&[][..], |found| &self.groups[found].1);
         places.iter().filter_map(|place| self.members.get(usize::from(*place))).copied()
     }
 
-    /// The partitions that this member got, with all their members.
+    /// Returns the groups that the decision assigns to this member, with their memberships.
     pub fn groups_of(&self, member: Member) -> Vec<(Partition, Members)> {
         let all = self.groups.iter().map(|(group, _)| {
             let members = Members { voters: self.members(*group).collect(), ..Members::default() };

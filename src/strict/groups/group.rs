@@ -1,4 +1,4 @@
-//! One group, as one of its members: carries out what the agreement asks for.
+//! The local member of one Raft group: executes the actions of the Raft state machine.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -27,8 +27,8 @@ use super::shell::{Job, Served, Shell, Work};
 use super::together::Gathering;
 use super::waits::{Ready, Waits};
 
-/// A group that was used within this time elects a new leader as soon as the old one seems down;
-/// others wait for a request. In milliseconds.
+/// A group used within this many milliseconds holds an election as soon as its leader seems down.
+/// Other groups wait for a request.
 const RECENT_MS: u64 = 5 * 60 * 1_000;
 
 #[derive(Debug)]
@@ -37,15 +37,17 @@ pub(super) struct Group {
     pub raft: Raft,
     pub overlay: Overlay,
     pub waits: Waits,
-    /// Requests that wait for a leader.
+    /// Requests that wait for a leader, or for backpressure to ease.
     pub parked: Vec<Served>,
-    /// How often this member became a leader or ceased to be one.
+    /// The leadership epoch, incremented on every leadership change. Identifies asynchronous work
+    /// that was started before the change.
     pub reign: u64,
-    /// The last entry that is committed.
+    /// The index of the last committed entry.
     pub committed: Index,
-    /// The last entry that this member proposed as a leader.
+    /// The index of the last entry that this member proposed as leader.
     pub proposed: Index,
-    /// Whether it is the leader, and may serve unless it is just giving that up.
+    /// True if this member is the leader. Stays true during a leadership transfer, when it cannot
+    /// serve.
     pub leads: bool,
     /// The replicated state as of the last committed entry.
     pub state: State,
@@ -53,35 +55,35 @@ pub(super) struct Group {
     pub forgetting_us: u64,
     pub remembered: Remembered,
     pub used_ms: u64,
-    /// When a request last waited in vain for a leader.
+    /// When a request last timed out while waiting for a leader.
     pub vain_ms: Option<u64>,
-    /// Who can say that this member still leads.
+    /// The follower acknowledgement that lets this leader use batched ReadIndex.
     pub voucher: Option<Voucher>,
-    /// The term of which the node knows that this member is in it.
+    /// The last term of this member that is included in the node's term change counter.
     term: Term,
     pub steady: Steady,
-    /// The items on which a data type works, with the operations that wait for their turn.
+    /// The items with an operation running in a module, each with its queued operations.
     pub operating: BTreeMap<ItemKey, VecDeque<Matter>>,
-    /// The call that the shell's list of deadlines has for this group.
+    /// The deadline that is registered for this group in the shared timer set.
     deadline_ms: Option<u64>,
     pub deeds: Vec<Deed>,
-    /// What this step has for the store.
+    /// The store changes accumulated during the current step.
     pub work: Option<Box<Work>>,
     pub commits: Commits,
-    /// The last entry that is applied in the store.
+    /// The index and term of the last entry that the store has applied.
     pub stored: (Index, Term),
-    /// None if this member has all items of the group.
+    /// The incoming snapshot transfer, or `None` if this replica has full state.
     pub copying: Option<Box<Copying>>,
-    /// Rows that cannot be read, if there are any.
+    /// The state of repairing corrupt rows, if any were found.
     pub mending: Option<Box<Mending>>,
-    /// The page that the audit compares, if it is one of this group.
+    /// The page comparison in progress, if the replica audit is checking this group.
     pub comparison: Option<Box<Comparison>>,
-    /// When this member last gave up its leadership because it cannot mend a row.
+    /// When this member last transferred leadership because of a row that it cannot repair.
     pub lame_ms: Option<u64>,
-    /// Whether this member lets go of the group, and must not say anything more.
+    /// True if this member is leaving the group and must send no more messages.
     pub leaves: bool,
     pub claims: Claims,
-    /// Transactions whose items are being read, by the numbers of their first reads.
+    /// The single-group transactions whose items are being read, by the job id of their first read.
     pub gathering: BTreeMap<u64, Gathering>,
     pub dropping: Dropping,
     pub deriving: Deriving,
@@ -101,7 +103,8 @@ impl Group {
             overlay: Overlay::new(saved.offset),
             waits: Waits::default(),
             parked: Vec::new(),
-            // Reads for an earlier member of this group in this process may still return.
+            // Start at a fresh epoch, because reads for an earlier instance of this group may still
+            // complete.
             reign: shell.last_job(),
             committed: saved.applied.0,
             proposed: 0,
@@ -133,7 +136,7 @@ impl Group {
         }
     }
 
-    /// A group as it was founded, without any entry.
+    /// Returns the stored state of a newly created group with an empty log.
     pub fn founded(group: Partition, members: Members, offset: u64) -> Saved {
         Saved {
             group,
@@ -151,12 +154,12 @@ impl Group {
         }
     }
 
-    /// The version that the next entry gives its item.
+    /// Returns the item version of the next proposed write.
     pub fn next_version(&self) -> Version {
         self.overlay.version(self.raft.next_index())
     }
 
-    /// Calls the agreement, and carries out what it asks for.
+    /// Runs `callback` on the Raft state machine, and executes the resulting actions.
     pub fn call<T>(
         &mut self,
         shell: &mut Shell,
@@ -167,11 +170,13 @@ impl Group {
         result
     }
 
-    /// Carries out all deeds, also those that come of it, and gives the store its part at once.
+    /// Executes all pending Raft actions, including any that they trigger, and submits the store
+    /// changes as one commit.
     pub fn carry_out(&mut self, shell: &mut Shell) {
         while !self.deeds.is_empty() || self.waits.wants_round() {
-            // What comes of these deeds is carried out after them. The list's room is not kept: by
-            // this group's next turn it has left the processor's cache, unlike room that was just freed.
+            // Newly triggered actions run in the next iteration. The vector's allocation is not
+            // reused: by this group's next step it has left the CPU cache, unlike freshly freed
+            // memory.
             for deed in std::mem::take(&mut self.deeds) {
                 self.carry_out_one(shell, deed);
             }
@@ -215,8 +220,8 @@ impl Group {
                 let request = StrictRequest::Entries { group, from, max_bytes: raft::FETCH_BYTES };
                 shell.store(request, Job::Entries { group, from });
             }
-            // Without items this member has nothing that could help. Nor may it wait for its first
-            // commit before it hands over: that may need the member that is behind.
+            // A leader without full state cannot send a snapshot. Transfer leadership without
+            // waiting for the term's first commit, which may depend on the lagging follower.
             Deed::Behind { .. } if self.copying.is_some() => {
                 self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
             }
@@ -229,7 +234,8 @@ impl Group {
         }
     }
 
-    /// These entries count from now on.
+    /// Applies committed entries to the in-memory state, queues them for the store, and releases
+    /// the responses that waited for them.
     fn apply(&mut self, shell: &mut Shell, entries: Vec<Arc<Entry>>) {
         let Some(last) = entries.last() else {
             return;
@@ -279,7 +285,7 @@ impl Group {
         self.go_on(shell);
     }
 
-    /// Has the store apply these entries.
+    /// Adds committed entries to the pending store commit.
     pub fn hand_to_store(&mut self, entries: Vec<Arc<Entry>>) {
         if !entries.is_empty() {
             let work = self.work.get_or_insert_with(|| Work::new(self.id));
@@ -290,7 +296,8 @@ impl Group {
     pub fn lead(&mut self, shell: &mut Shell) {
         shell.compare_members = true;
         if !self.is_whole() {
-            // It brings another member up to date.
+            // Without full state, this leader can only catch up another member and transfer
+            // leadership.
             return self.raft.hand_over(shell.now_ms(), None, &mut self.deeds);
         }
         self.reign += 1;
@@ -301,10 +308,10 @@ impl Group {
         if !self.state.adopted.is_empty() {
             self.post.on_letters(shell.now_ms());
         }
-        // A member that lacked items may give the leadership back to a node that stops.
+        // A member without full state may transfer leadership back to a node that is shutting down.
         let is_back = shell.stops && !self.leads;
         if self.leads {
-            // Nobody took over the leadership that this member offered.
+            // The leadership transfer was aborted, so resume the pending ReadIndex rounds.
             self.waits.renew();
         } else {
             self.leads = true;
@@ -318,13 +325,13 @@ impl Group {
         }
     }
 
-    /// Another member leads, or none that is known. What was under way here is not answered: whoever
-    /// asked asks the next leader.
+    /// Handles the loss of leadership or a change of leader. Pending requests are redirected, and
+    /// their senders retry on the new leader.
     fn follow(&mut self, shell: &mut Shell, leader: Option<Member>) {
         self.reign += 1;
         self.leads = false;
         self.dropping.follow();
-        // Its entries may be replaced by fewer.
+        // The new leader may overwrite the uncommitted proposals with a shorter log.
         self.proposed = self.committed;
         self.deriving.proposed.clear();
         self.post = Post::default();
@@ -337,7 +344,8 @@ impl Group {
         }
         self.give_back_damaged(shell, leader);
         if leader.is_some() {
-            // It was just heard of, so it is there, whatever the detector says.
+            // The new leader has just sent a message, so redirect to it even if the failure
+            // detector suspects it.
             for served in std::mem::take(&mut self.parked) {
                 let reply = Reply::Elsewhere { leader, may_be_done: false };
                 shell.reply(served.asker, reply);
@@ -345,7 +353,7 @@ impl Group {
         }
     }
 
-    /// The time has come that the shell's list of deadlines had for this group.
+    /// Runs all of the group's timers after its registered deadline has passed.
     pub fn on_deadline(&mut self, shell: &mut Shell, due_ms: u64) {
         self.deadline_ms = self.deadline_ms.filter(|noted_ms| *noted_ms != due_ms);
         self.commit_again(shell);
@@ -357,8 +365,8 @@ impl Group {
         self.call(shell, |raft, now_ms, deeds| raft.tick(now_ms, deeds));
     }
 
-    /// Sees to it that the shell calls this group in time. A call too early costs little, so a later
-    /// deadline than the one that is noted changes nothing.
+    /// Registers the group's earliest deadline. An earlier registration is kept, because a
+    /// premature wakeup is cheap.
     fn note_deadline(&mut self, shell: &mut Shell) {
         let retry_ms = self.commits.retry_ms;
         let copying = self.copying.as_ref();
@@ -379,7 +387,7 @@ impl Group {
         }
     }
 
-    /// A message of another member came, and what its node says of all terms.
+    /// Handles a Raft message. `term_changes` is the term change counter of the sender's node.
     pub fn on_message(
         &mut self,
         shell: &mut Shell,
@@ -400,12 +408,13 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// The nodes of all members.
+    /// Returns the nodes of all members.
     pub fn nodes(&self) -> impl Iterator<Item = NodeId> {
         self.raft.members().all().map(|member| member.node)
     }
 
-    /// A node seems down.
+    /// Reports a suspected node to Raft. An idle group ignores the failure of its leader until it
+    /// is used.
     pub fn on_suspected(&mut self, shell: &mut Shell, node: NodeId) {
         let leads = self.raft.leader().is_some_and(|leader| leader.node == node);
         let is_used = shell.now_ms() < self.used_ms + RECENT_MS;
@@ -417,7 +426,7 @@ impl Group {
     }
 }
 
-/// Gives answers that are ready.
+/// Sends responses that have been released from the response queue.
 pub(super) fn give(shell: &mut Shell, given: Vec<Ready>) {
     for ready in given {
         shell.respond(ready.asker, ready.response);

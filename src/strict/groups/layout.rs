@@ -1,16 +1,16 @@
-//! Has groups follow the cluster's layout: nodes come, go, are replaced, or lose their disks.
+//! Reconciles Raft memberships with the cluster layout as nodes join, leave, are replaced or lose
+//! their disks.
 //!
-//! The layout that gossip spreads is a wish: it says which nodes should hold each partition. Every
-//! node compares the members of its groups with it whenever one of the two changes. The leader of a
-//! group changes its members; where there is no leader, one is elected for that. Nodes may know
-//! different layouts for a while: a group then changes its members more often than it must, and
-//! loses nothing.
+//! The gossiped layout specifies which nodes should hold each partition. Each node compares its
+//! groups' memberships with the layout whenever either changes. The leader makes the membership
+//! change, and is elected first if necessary. While nodes disagree on the layout, a group may make
+//! redundant changes, but it loses no data.
 //!
-//! A leader gives its group back to the member that the layout names first, as soon as that one has all
-//! entries: so the load is spread again after each node was restarted.
+//! A leader transfers leadership to the layout's preferred leader once that member has caught up.
+//! This rebalances the load after a rolling restart.
 //!
-//! Members are nodes with the life of their store, which only the node itself knows. So a node greets
-//! the others when it starts, and whoever hears from it learns its life.
+//! A member's identity includes its store id, which only its node knows. Nodes therefore exchange
+//! hello messages at startup, and every message carries the sender's store id.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,51 +22,54 @@ use super::group::Group;
 use super::shell::{Job, Shell};
 use super::{Groups, Reply};
 
-/// For how many groups a node changes the members at once. Newcomers copy the partition from it.
+/// How many membership changes a node drives concurrently. Each new member fetches a snapshot from
+/// this node.
 const CHANGES_AT_ONCE: usize = 8;
-/// The same for changes in which nobody copies items: others keep the logs of a node that is away, or
-/// give them back.
+/// The concurrency limit for changes that only add or remove witnesses, and so transfer no items.
 const LIGHT_CHANGES_AT_ONCE: usize = 64;
-/// How many groups a node gives back at once, before it looks [again](AGAIN_MS): each of them pauses
-/// for some milliseconds.
+/// How many leadership transfers a node starts per [`LAYOUT_RETRY_MS`]. Each pauses its group for a
+/// few milliseconds.
 const RETURNS_AT_ONCE: usize = 8;
-/// How long a node must be back before it gets its groups, in milliseconds.
+/// How long a recovered node must be up before leadership is transferred back to it, in
+/// milliseconds.
 const SETTLED_MS: u64 = 2_000;
-/// A node that does not keep the leadership that it got back gets it again after this time, in
-/// milliseconds, or when it was away in between.
+/// If the preferred leader does not keep a transferred leadership, the transfer is repeated only
+/// after this many milliseconds, or after that node has been down.
 const GIVEN_AGAIN_MS: u64 = 10 * 60 * 1_000;
-/// How often a node looks after changes that do not come about, in milliseconds.
+/// The interval at which unfinished membership changes are retried, in milliseconds.
 const AGAIN_MS: u64 = 500;
-/// For how long nodes greet each other after the first message, in milliseconds.
+/// How long a node keeps sending hellos to a peer after learning its store id, in milliseconds.
 const GREET_MS: u64 = 1_000;
-/// After this time without a message, any member of a group sees to a leader, and not only the first
-/// one that is up. In milliseconds.
+/// After this many milliseconds without a message, any member of a leaderless group campaigns, not
+/// only the first live voter.
 const LATE_MS: u64 = 3_000;
 
-/// What a node knows about who should belong to its groups.
+/// A node's state for reconciling its Raft groups with the cluster layout.
 #[derive(Debug, Default)]
 pub(super) struct Layout {
     lives: BTreeMap<NodeId, u64>,
-    /// Nodes whose life is new to this one, since when. They are greeted for a while, since messages of
-    /// an earlier life may still come, and they have to hear of this node, too.
+    /// The peers whose store id was learned recently, and when. They keep getting hellos for a
+    /// while, because messages with an old store id may still arrive, and they must learn this
+    /// node's id too.
     unsure: BTreeMap<NodeId, u64>,
-    /// When groups are compared again; none while all is as it should be.
+    /// When memberships are compared with the layout again, or `None` if everything matches.
     again_ms: Option<u64>,
-    /// Since when nodes are away, and when others came back.
+    /// When each unreachable node went down. `up_since` records when nodes recovered.
     pub away: BTreeMap<NodeId, u64>,
     back: BTreeMap<NodeId, u64>,
-    /// To whom this node gave groups back, and when.
+    /// The target and time of the last leadership transfer to each group's preferred leader.
     returned: BTreeMap<Partition, (NodeId, u64)>,
-    /// When it gives the next ones back.
+    /// The earliest time for the next batch of leadership transfers.
     return_ms: u64,
-    /// Groups that this node has left, or not entered yet. Only their votes matter.
+    /// The groups that this node has left or not yet joined. Only their voting state matters.
     over: BTreeMap<Partition, Saved>,
-    /// Groups that the store is just told of.
+    /// The groups that are being created in the store so that this node can join them.
     joining: BTreeSet<Partition>,
 }
 
 impl Layout {
-    /// Takes the groups out of these that are over for this node.
+    /// Creates the state, and moves the groups that this node is not a member of out of
+    /// `stored_groups`.
     pub fn new(kept: &mut BTreeMap<Partition, Saved>) -> Self {
         let is_over = |_: &Partition, saved: &mut Saved| {
             saved.members.voters.is_empty() && saved.lack == Some(Lack::Everything)
@@ -74,7 +77,7 @@ impl Layout {
         Layout { over: kept.extract_if(.., is_over).collect(), ..Layout::default() }
     }
 
-    /// Begins again with these groups.
+    /// Resets the state after reloading the groups, keeping the known store ids and down nodes.
     pub fn begin_again(&mut self, kept: &mut BTreeMap<Partition, Saved>) {
         *self = Layout {
             lives: std::mem::take(&mut self.lives),
@@ -83,12 +86,12 @@ impl Layout {
         };
     }
 
-    /// This group is over for the node.
+    /// Records that this node is no longer a member of the group.
     pub fn let_go(&mut self, saved: Saved) {
         self.over.insert(saved.group, saved);
     }
 
-    /// The member that a node is now, if this node has heard from it.
+    /// Returns a node's member identity, or `None` if it has not reported its store id yet.
     pub fn heard(&self, node: NodeId, me: Member) -> Option<Member> {
         if node == me.node {
             return Some(me);
@@ -97,13 +100,13 @@ impl Layout {
         life.map(|life| Member { node, life: *life })
     }
 
-    /// The same, or the member that a group knows.
+    /// Returns a node's reported member identity, falling back to its entry in `members`.
     fn member(&self, node: NodeId, me: Member, members: &Members) -> Option<Member> {
         let known = || members.all().find(|member| member.node == node);
         self.heard(node, me).or_else(known)
     }
 
-    /// A node seems to be away, or is back.
+    /// Records that a node has gone down or recovered.
     pub fn note_presence(&mut self, node: NodeId, is_up: bool, now_ms: u64) {
         if !is_up {
             self.away.entry(node).or_insert(now_ms);
@@ -114,7 +117,7 @@ impl Layout {
 }
 
 impl Groups {
-    /// Another node of this founding said something.
+    /// Records the store id from a peer's message, and triggers a membership check if it is new.
     pub(super) fn on_heard(&mut self, from: Member) {
         let now_ms = self.shell.now_ms();
         let known = self.layout.lives.insert(from.node, from.life);
@@ -130,9 +133,9 @@ impl Groups {
         self.shell.compare_members = true;
     }
 
-    /// Another node greets: it may have started again before anybody missed it. The groups that rest
-    /// would never tell it what it has not applied, or what its disk has lost; and they would go on
-    /// trusting it as their leader though it has forgotten them.
+    /// Handles a hello from a peer, which may have restarted without being detected as down. Wakes
+    /// the affected quiescent groups. They would otherwise never resend entries that the peer has
+    /// lost or not applied, or would keep treating it as their leader.
     pub(super) fn on_greeted(&mut self, node: NodeId) {
         self.shell.greet_back(node);
         if self.shell.down.contains(&node) {
@@ -149,21 +152,21 @@ impl Groups {
         }
     }
 
-    /// Whether another node is still the member that it was, as far as this one has heard: it may
-    /// have lost its disk.
+    /// Returns false if the member's node has reported a different store id, meaning that it lost
+    /// its disk.
     pub(super) fn is_same_life(&self, member: &Member) -> bool {
         let heard = self.layout.lives.get(&member.node);
         heard.is_none_or(|life| *life == member.life)
     }
 
-    /// The nodes that should hold a partition.
+    /// Returns the nodes to which the layout assigns a partition.
     fn owners(&self, partition: Partition) -> &[NodeId] {
         let owners = &self.founding.wish().owners;
         let found = owners.binary_search_by_key(&partition, |(partition, _)| *partition);
         found.map_or(&[], |place| &owners[place].1)
     }
 
-    /// The nodes that may belong to a group, the likeliest first.
+    /// Returns the nodes that may be members of a group, most likely first.
     pub(super) fn candidates(&self, partition: Partition) -> Vec<NodeId> {
         let founded = self.founding.founded().into_iter();
         let founders = founded.flat_map(|founded| founded.members(partition));
@@ -175,7 +178,8 @@ impl Groups {
             .collect()
     }
 
-    /// Who should belong to a group of this node; none if that is so, or cannot be named yet.
+    /// Returns the target membership, or `None` if it already matches or a primary's store id is
+    /// not known yet.
     fn wanted(&self, partition: Partition, members: &Members, hosts: &[NodeId]) -> Option<Members> {
         let (me, layout) = (self.shell.me, &self.layout);
         let owners = self.owners(partition).iter();
@@ -187,7 +191,8 @@ impl Groups {
         (!is_so && !wanted.voters.is_empty()).then_some(wanted)
     }
 
-    /// Compares groups with the layout, if something has changed, and has some of them follow it.
+    /// Compares the memberships with the layout if either has changed or a retry is due, and drives
+    /// a limited number of changes.
     pub(super) fn follow_layout(&mut self) {
         let now_ms = self.shell.now_ms();
         let is_due = self.layout.again_ms.is_some_and(|again_ms| again_ms <= now_ms);
@@ -230,8 +235,8 @@ impl Groups {
         }
     }
 
-    /// Greets the nodes whose lives this one does not know, or not for sure. Returns whether there is
-    /// none.
+    /// Sends a hello to each live peer whose store id is unknown or unconfirmed. Returns true if
+    /// all store ids are confirmed.
     fn greet(&mut self) -> bool {
         let me = self.shell.me.node;
         let nodes = self.founding.wish().nodes.iter();
@@ -248,7 +253,8 @@ impl Groups {
         new.is_empty()
     }
 
-    /// Gives some groups back to the nodes that should lead them. Returns whether no other one is left.
+    /// Transfers some groups to their preferred leaders. Returns true if no transfer remains to be
+    /// started.
     fn return_groups(&mut self, differing: &[(Partition, Members)]) -> bool {
         let now_ms = self.shell.now_ms();
         let (mut returned, mut is_done) = (0, true);
@@ -279,7 +285,8 @@ impl Groups {
         is_done
     }
 
-    /// The member that should lead a group instead of this node; none if it had its chance.
+    /// Returns the preferred leader of a group, or `None` if it is this node, is unavailable, or
+    /// was given the leadership recently.
     fn successor(&self, partition: Partition) -> Option<Member> {
         let first = *self.owners(partition).first()?;
         let is_there = first != self.shell.me.node && !self.shell.down.contains(&first);
@@ -293,7 +300,8 @@ impl Groups {
         (is_there && !had_it && self.is_same_life(&next)).then_some(next)
     }
 
-    /// Has a group go on with a change of its members. Returns whether this node is busy with that.
+    /// Advances a group towards its target membership. Returns true if this counts towards the
+    /// node's concurrency limit.
     fn change(&mut self, partition: Partition, wanted: &Members) -> bool {
         let me = self.shell.me;
         let Some(group) = self.group(partition) else {
@@ -303,12 +311,12 @@ impl Groups {
         let is_out = group.raft.is_dismissed() && group.copying.is_some();
         let is_silent = self.shell.now_ms() > self.groups[&partition].used_ms + LATE_MS;
         let (down, lives) = (&self.shell.down, &self.layout.lives);
-        // A node that lost its disk is not the member that it was.
+        // A node that lost its disk has a new store id, so its old member counts as down.
         let is_up = |member: &&Member| {
             let life = lives.get(&member.node).unwrap_or(&member.life);
             !down.contains(&member.node) && *life == member.life
         };
-        // A node that is down would keep others waiting.
+        // Adding an unreachable node would occupy a slot that other groups need.
         let can_come = |member: &Member| voters.contains(member) || is_up(&member);
         let leads = leader == Some(me);
         let hands_over = leads && !self.groups[&partition].is_whole();
@@ -320,7 +328,8 @@ impl Groups {
         let is_first = voters.iter().find(is_up) == Some(&me) || is_silent;
         let elects = !has_leader && is_first && can_elect;
         let is_wanted = wanted.all().any(|member| member == me);
-        // A member that rests goes on trusting its leader: one that is down, or has lost its disk.
+        // A quiescent follower does not notice by itself that its leader is down or has lost its
+        // disk.
         let gone = leader.filter(|_| !has_leader).map(|leader| leader.node);
         let is_back = gone.is_some_and(|node| !down.contains(&node));
         self.with(partition, |group, shell| {
@@ -334,7 +343,8 @@ impl Groups {
                 if leads {
                     raft.change_members(now_ms, wanted, deeds);
                 } else if !is_wanted {
-                    // The group may have gone on without this node, and with others.
+                    // This node may already have been replaced, so probe both the old and the
+                    // target members.
                     let known: Vec<Member> = voters.iter().copied().chain(wanted.all()).collect();
                     raft.knock(now_ms, &known, deeds);
                     if elects {
@@ -348,23 +358,25 @@ impl Groups {
         leads || !is_wanted || elects
     }
 
-    /// A message came for a group that this node does not hold. If it is the leader's, the node has
-    /// become a member. If it asks for a vote, the node may have got one before it heard of that, and
-    /// nobody may lead without it.
+    /// Handles a Raft message for a group that this node does not hold. AppendEntries means that
+    /// the node has been added. A vote request may mean that it became a voter without knowing, and
+    /// that the election needs its vote.
     ///
-    /// Returns whether it holds the group now; else the store has to know first.
+    /// Returns true if the node now holds the group, and false if the message is ignored or the
+    /// store must create the group first.
     pub(super) fn join(&mut self, partition: Partition, message: &raft::Message) -> bool {
         // Joining creates a group on disk, so a peer must not be able to invent partitions.
         let partitions = self.shell.partitions;
         if partitions > 0 && partition.0 >= partitions {
             return false;
         }
-        // A node gets a vote only after it has answered a leader, so its store knows the group then.
+        // A node becomes a voter only after responding to a leader, so its store must already have
+        // the group.
         let may_vote = message.asks_for_vote() && self.layout.over.contains_key(&partition);
         if !message.is_of_leader() && !may_vote {
             return false;
         }
-        // The leader may have meant an earlier life of this node.
+        // The leader may have addressed an earlier store id of this node.
         self.shell.compare_members = true;
         if let Some(saved) = self.layout.over.remove(&partition) {
             self.resting.insert(partition, saved);
@@ -381,7 +393,7 @@ impl Groups {
         false
     }
 
-    /// The store knows of a group that this node joins, or could not be told.
+    /// Handles the result of creating a group in the store for this node to join.
     pub(super) fn on_joined(&mut self, partition: Partition, is_known: bool) {
         self.layout.joining.remove(&partition);
         if is_known {
@@ -390,7 +402,7 @@ impl Groups {
         }
     }
 
-    /// Forgets the groups that this node has let go of.
+    /// Removes the groups that this node has left, once their store commits have completed.
     pub(super) fn forget_left(&mut self) {
         for partition in std::mem::take(&mut self.shell.left) {
             let is_idle = |group: &Group| group.is_idle();
@@ -413,7 +425,7 @@ impl Groups {
         }
     }
 
-    /// Whether no group needs this node, so that it may leave the cluster.
+    /// Returns true if no group depends on this node, so that it can be decommissioned.
     pub fn may_leave(&self) -> bool {
         let has_groups = !self.groups.is_empty() || !self.resting.is_empty();
         let waits = !self.copies.is_empty() || self.is_renewing();
@@ -421,7 +433,7 @@ impl Groups {
     }
 }
 
-/// Those who waited for a leader here ask elsewhere.
+/// Redirects the requests that are parked in a group that this node has left.
 fn send_away(shell: &mut Shell, group: &Group) {
     for served in &group.parked {
         let reply = Reply::Elsewhere { leader: None, may_be_done: false };

@@ -1,9 +1,9 @@
-//! Lists: the items of a range, as all of them are at one moment.
+//! Linearizable range scans.
 //!
-//! The leader has its store read the range at once, puts the writes over it that the store may not
-//! show yet, and answers when a round of confirmations says that it still leads: the same as for a
-//! single item. If items have ended, their ends are logged first. The list then is as things are
-//! after all writes under way, and waits for them.
+//! The leader reads the range from one store snapshot, merges in the writes from its overlay, and
+//! responds after a ReadIndex round, as for a single item. If the range contains expired items, the
+//! leader logs their expiry first. The scan then includes all in-flight writes and waits for them
+//! to commit.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -20,12 +20,13 @@ use super::shell::{Job, Served, Shell};
 use super::waits::Round;
 
 impl Group {
-    /// Reads what a list may have. These transactions are known to be committed.
+    /// Starts the store read for a range scan. `committed_txns` are the transactions already known
+    /// to be committed.
     pub(super) fn list(&mut self, shell: &mut Shell, served: Served, committed: BTreeSet<Name>) {
         let Ask::List(listing) = &served.request.ask else {
             return;
         };
-        // Some of the items that the store has may be gone by now.
+        // Read extra items, because the overlay may have deleted some of the stored ones.
         let written = self.overlay.items(&listing.range, self.committed).len();
         let limit = u32::try_from(written).unwrap_or(u32::MAX);
         let read = StrictRequest::List {
@@ -38,7 +39,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// The store has read the range, or as much of it as a list may have.
+    /// Handles the page that the store has read for a range scan.
     pub fn on_listed(
         &mut self,
         shell: &mut Shell,
@@ -70,12 +71,13 @@ impl Group {
         };
         let Listed { items, reached } = found;
         let stored: BTreeMap<ItemKey, Item> = items.into_iter().collect();
-        // Up to which entry the list has all writes, and for which one it waits.
+        // The page includes the writes through index `up_to`, and the response waits for
+        // `required_index` to commit.
         let (mut up_to, mut awaited) = (self.committed, 0);
         let listed = loop {
             let listed = self.merged(listing, &stored, reached.as_ref(), up_to);
             let items = listed.items.iter();
-            // What a transaction has decided stays until its claims are gone, whatever the time.
+            // A transaction record does not expire until its intents are resolved.
             let over =
                 items.filter(|(key, item)| key.table() != HOMES && self.is_over(shell, Some(item)));
             let over: Vec<ItemKey> = over.map(|(key, _)| key.clone()).collect();
@@ -92,13 +94,13 @@ impl Group {
         self.give_list(shell, served, (round, awaited), (listed, committed));
     }
 
-    /// What the store has read, as the committed entries have left it.
+    /// Merges the committed writes from the overlay into a page read from the store.
     pub(super) fn as_committed(&self, listing: &Listing, found: Listed) -> Listed {
         let stored = found.items.into_iter().collect();
         self.merged(listing, &stored, found.reached.as_ref(), self.committed)
     }
 
-    /// What the store has, with the writes up to this index.
+    /// Merges the overlay's writes through index `up_to` into the stored items.
     fn merged(
         &self,
         listing: &Listing,
@@ -117,7 +119,7 @@ impl Group {
             true => Vec::new(),
             false => self.overlay.items(&listing.range, up_to),
         };
-        // What lies behind the place up to which the store has read comes with the next list.
+        // Keys beyond the end of the store's page belong to the next page.
         for (key, (_, left)) in written.into_iter().filter(|(key, _)| !is_behind(key)) {
             match left {
                 Some(item) => items.insert(key, item),
@@ -131,8 +133,8 @@ impl Group {
         }
     }
 
-    /// Logs the end of an item, unless somebody has changed it since. Returns false if there is too
-    /// much under way.
+    /// Proposes an item's expiry, unless an in-flight write has replaced it. Returns false under
+    /// backpressure.
     fn end(&mut self, shell: &mut Shell, key: &ItemKey, stored: Option<&Item>) -> bool {
         let newest = self.overlay.item(key, Index::MAX);
         let newest = newest.map_or(stored.cloned(), |(_, item)| item);
@@ -142,7 +144,7 @@ impl Group {
         self.log_end(shell, key, newest.as_ref())
     }
 
-    /// Logs that this item has ended. Returns false if there is too much under way.
+    /// Proposes the deletion of an expired item. Returns false under backpressure.
     pub(super) fn log_end(
         &mut self,
         shell: &mut Shell,

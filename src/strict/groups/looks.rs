@@ -1,7 +1,7 @@
-//! What operators see of strict tables: which partitions lack copies, and which cannot be used.
+//! Replication status for operators: which partitions are under-replicated or unavailable.
 //!
-//! Nobody keeps that. When somebody asks, the node asks the others what they hold, and compares it.
-//! So it costs nothing while nobody looks.
+//! The status is computed on demand from the replica reports of all nodes, so it has no cost until
+//! it is requested.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,43 +15,45 @@ use super::Groups;
 use super::founding::{Letters, Message};
 use super::group::Group;
 
-/// How long a node waits for others that seem up, in milliseconds: they answer from memory.
+/// How long a status check waits for live peers, in milliseconds. They respond from memory.
 const PATIENCE_MS: u64 = 1_000;
 
-/// For how long a request that found no leader counts, in milliseconds: clients ask again sooner.
+/// How long a group counts as leaderless after a request timed out waiting for a leader, in
+/// milliseconds. Clients retry sooner.
 const RECENT_MS: u64 = 60_000;
 
-/// What a member has of a group.
+/// The state of one member's replica of a group, as reported to other nodes.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(in super::super) struct Holding {
     pub group: Partition,
-    /// Term and index of its newest entry.
+    /// The term and index of the replica's last log entry.
     pub last: (Term, Index),
-    /// The voters by its newest entry about members, and those that a change replaces.
+    /// The voters in the replica's latest membership.
     pub voters: Vec<Member>,
     pub outgoing: Vec<Member>,
-    /// Those that keep the log alone.
+    /// The log-only members in the replica's latest membership.
     pub logs: Vec<Member>,
-    /// Whether it has all items.
+    /// True if the replica has all items.
     pub is_whole: bool,
 }
 
-/// A partition whose strict items lack copies.
+/// A partition whose Raft group has fewer full replicas than the layout requires.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Poor {
     pub partition: Partition,
-    /// Whether enough members are up for clients to read and write.
+    /// True if enough members are up to serve reads and writes.
     pub is_usable: bool,
-    /// Nodes that are away, and whose copies are missed.
+    /// The unreachable nodes that should hold a replica.
     pub away: Vec<NodeId>,
-    /// Nodes that are there, and have no whole copy: they are being filled, or have lost theirs.
+    /// The reachable nodes without a full replica: they are receiving a snapshot or have lost their
+    /// data.
     pub empty: Vec<NodeId>,
 }
 
-/// What the nodes said when somebody last asked.
+/// The state of the running status check, and the result of the last one.
 #[derive(Debug, Default)]
 pub(super) struct Looks {
-    /// The number of the last look that began, and of the last one that is over.
+    /// The id of the most recently started status check.
     begun: u64,
     over: u64,
     until_ms: u64,
@@ -94,19 +96,20 @@ impl Holding {
         }
     }
 
-    /// Whether this member has a vote in every majority that the group needs.
+    /// Returns true if the member is a voter, and during joint consensus a voter in both
+    /// configurations.
     fn counts(&self, member: &Member) -> bool {
         let was_there = self.outgoing.is_empty() || self.outgoing.contains(member);
         self.voters.contains(member) && was_there
     }
 
-    /// Whether enough voters are there to decide something.
+    /// Returns true if the members that satisfy `is_present` form a quorum.
     fn decides(&self, is_there: impl Fn(&Member) -> bool) -> bool {
         decide(&self.voters, &self.outgoing, is_there)
     }
 }
 
-/// The members of a group that rests, by its newest entry about them.
+/// Returns the latest membership in a stored group's log.
 fn newest_members(saved: &Saved) -> &Members {
     let changes = saved.tail.iter().rev();
     let mut changes = changes.filter_map(|entry| match &entry.command {
@@ -124,10 +127,10 @@ fn decide(voters: &[Member], outgoing: &[Member], is_there: impl Fn(&Member) -> 
     has_majority(voters) && (outgoing.is_empty() || has_majority(outgoing))
 }
 
-/// A member, and what it has of a group.
+/// A member and its report for one group.
 type Holder<'h> = (&'h Member, &'h Holding);
 
-/// Who has something of a group.
+/// Returns the members that reported a replica of the group, with their reports.
 pub(super) fn holders(group: Partition, heard: &BTreeMap<Member, Vec<Holding>>) -> Vec<Holder<'_>> {
     let of_group = |(member, holdings): (_, &'_ Vec<Holding>)| {
         let place = holdings.binary_search_by_key(&group, |holding| holding.group);
@@ -142,8 +145,8 @@ fn newest<'h>(holders: &[Holder<'h>]) -> Option<&'h Holding> {
     holdings.max_by_key(|holding| holding.last)
 }
 
-/// Who may be said to belong to a group after the next loss: the newest members if a majority knows
-/// them, and else those of any holder.
+/// Returns the memberships that could be in effect after another failure: the latest one if a
+/// quorum has it, and otherwise every reported one.
 fn possible_views<'h>(holders: &[Holder<'h>]) -> Vec<&'h Holding> {
     let Some(newest) = newest(holders) else {
         return Vec::new();
@@ -157,15 +160,15 @@ fn possible_views<'h>(holders: &[Holder<'h>]) -> Vec<&'h Holding> {
     views.filter(|view| !view.voters.is_empty()).collect()
 }
 
-/// Whether these members are enough for their group to go on.
+/// Returns true if these replicas form a quorum and at least one has full state.
 pub(super) fn are_usable(holders: &[Holder<'_>]) -> bool {
     let is_there = |member: &Member| holders.iter().any(|(other, _)| *other == member);
     let has_items = holders.iter().any(|(_, holding)| holding.is_whole);
     has_items && newest(holders).is_some_and(|newest| newest.decides(is_there))
 }
 
-/// How a partition is that these nodes should hold, by what the present nodes have; none if it lacks
-/// nothing. `founders` held it first.
+/// Compares a partition's reported replicas with its primaries. Returns `None` if it is fully
+/// replicated. `initial_nodes` held the partition at bootstrap.
 fn judge(
     partition: Partition,
     owners: &[NodeId],
@@ -176,8 +179,8 @@ fn judge(
     let newest = newest(&holders);
     let is_usable = are_usable(&holders);
     let voters = newest.map_or(&[][..], |newest| &newest.voters);
-    // A node that has lost its disk may have a copy again, and does not count before it is a member
-    // that can take the place of another one.
+    // A replica rebuilt after a disk loss counts only once its member is a voter in every possible
+    // membership.
     let views = possible_views(&holders);
     let counts = |member: &Member| views.iter().all(|view| view.counts(member));
     let has_copy = |node: &NodeId| {
@@ -197,7 +200,7 @@ fn judge(
         None => founders.chain(owners.iter().copied()).collect(),
     };
     let is_heard = |node: &NodeId| heard.keys().any(|member| member.node == *node);
-    // Who keeps the log alone lacks nothing.
+    // A witness is not expected to have items.
     let logs = newest.map_or(&[][..], |newest| &newest.logs);
     let keeps_log = |node: &NodeId| logs.iter().any(|log| log.node == *node) && is_heard(node);
     let lacking = lacking.into_iter();
@@ -207,12 +210,12 @@ fn judge(
 }
 
 impl Groups {
-    /// What this node has of all its groups, in the order of their partitions.
+    /// Returns a report for each local replica, sorted by partition.
     pub(super) fn holdings(&self) -> Vec<Holding> {
         let groups = self.groups.values();
         let running = groups.filter(|group| !group.leaves && !group.raft.is_dismissed());
         let resting = self.resting.values().map(Holding::resting);
-        // No majority of them counts.
+        // Cloned replicas report no voters, so that they never form a quorum.
         let copies = self.copies.values().map(|saved| Holding {
             voters: Vec::new(),
             outgoing: Vec::new(),
@@ -224,8 +227,7 @@ impl Groups {
         all
     }
 
-    /// Somebody wants to know how strict tables are: asks the nodes that seem up, unless that is
-    /// under way.
+    /// Requests replica reports from all live peers, unless a status check is already running.
     pub(super) fn on_look(&mut self) {
         if self.looks.begun > self.looks.over {
             return;
@@ -244,7 +246,7 @@ impl Groups {
         self.end_look();
     }
 
-    /// Another node wants to know what this one holds.
+    /// Responds to a peer's status request with the local replica reports.
     pub(super) fn on_asked_for_holdings(&mut self, from: NodeId, number: u64) {
         let holds = Message::Holds {
             number,
@@ -255,7 +257,7 @@ impl Groups {
         self.shell.send_letters(vec![(from, holds)]);
     }
 
-    /// Another node says what it holds.
+    /// Records a peer's replica reports for the running status check.
     pub(super) fn on_holdings(&mut self, from: Member, number: u64, holdings: Vec<Holding>) {
         if number == self.looks.begun && self.looks.awaited.remove(&from.node) {
             self.looks.heard.insert(from, holdings);
@@ -263,7 +265,7 @@ impl Groups {
         }
     }
 
-    /// Ends a look when all have answered that seem up, or had the time to.
+    /// Completes the status check once all live peers have responded or the deadline has passed.
     pub(super) fn end_look(&mut self) {
         let looks = &mut self.looks;
         let down = &self.shell.down;
@@ -286,20 +288,21 @@ impl Groups {
         self.looks.over = self.looks.begun;
     }
 
-    /// The number of the look that [`Event::Look`](super::Event::Look) began or found under way.
+    /// Returns the id of the status check that [`Event::CheckStatus`](super::Event::CheckStatus)
+    /// started or joined.
     pub fn last_look(&self) -> u64 {
         self.looks.begun
     }
 
-    /// The partitions that lack something, as the look with this number or a later one found them;
-    /// none while it is under way.
+    /// Returns the under-replicated partitions found by this status check or a later one, or `None`
+    /// while it is running.
     pub fn seen(&self, look: u64) -> Option<&[Poor]> {
         (self.looks.over >= look).then_some(&self.looks.poor[..])
     }
 
-    /// How many groups this node belongs to that nobody can use: no majority of their members is up,
-    /// or somebody has just waited in vain for a leader. A group that rests has a leader as soon as
-    /// somebody wants one.
+    /// Counts this node's unavailable groups: those without a live quorum, or in which a request
+    /// recently timed out waiting for a leader. An idle group with a quorum does not count, since
+    /// it elects a leader on demand.
     pub fn without_leader(&self) -> usize {
         let (me, down) = (self.shell.me, &self.shell.down);
         let is_up = |member: &Member| match member.node == me.node {

@@ -1,16 +1,15 @@
-//! How a member gets back items whose rows it cannot read.
+//! Repairs corrupt rows from other replicas.
 //!
-//! When a read meets a damaged row, the member asks another one for the item, and writes it anew. The
-//! request that met it waits for that. Then the member looks through all rows of the group, as damage
-//! seldom comes alone.
+//! When a read hits a corrupt row, the member fetches the item from another replica and rewrites
+//! it, while the request waits. The member then scans all rows of the group, since corruption is
+//! rarely isolated.
 //!
-//! It goes on as a member meanwhile, and loses nothing: two members whose disks are both damaged give
-//! each other what they lack. That is possible since an item may be newer here than the entries that
-//! are applied. The entries in between come to it again, and until they have, a leader has them in
-//! its overlay.
+//! The member keeps its role and its other rows, so two replicas with different corrupt rows can
+//! repair each other. A repaired item may be newer than the local applied index. That is safe: the
+//! entries in between are replayed onto it, and until then a leader reads them from its overlay.
 //!
-//! Promises: an item is never replaced by an older one, or brought back after its deletion; what
-//! cannot be read is never taken for absent.
+//! Guarantees: a repair never replaces an item with an older version or resurrects a deleted one. A
+//! corrupt row is never treated as absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,32 +26,32 @@ use super::messages::Talk;
 use super::serving::refuse;
 use super::shell::{Asker, Job, Served, Shell, Work};
 
-/// How long a member waits for an item before it asks another member, in milliseconds.
+/// How long a member waits for a row before trying another replica, in milliseconds.
 const PATIENCE_MS: u64 = 1_000;
-/// The pause before it asks again when the other one is not as far as this one, and between looks for
-/// further damage, in milliseconds: clients go first.
+/// The delay before retrying a replica that is behind, and between corruption scan batches, in
+/// milliseconds. Gives priority to clients.
 const PAUSE_MS: u64 = 20;
-/// How long requests wait for an item, in milliseconds. Afterwards clients get an error, and the member
-/// asks less often.
+/// How long requests wait for a repair, in milliseconds. After that they fail, and the member
+/// retries less often.
 const HOPE_MS: u64 = 3_000;
-/// A row that cannot be read although it was written anew within this time, in milliseconds, lies on a
-/// page or in a file that is damaged itself.
+/// If a row is corrupt again within this many milliseconds of its repair, the underlying page or
+/// file is assumed to be corrupt.
 const AGAIN_MS: u64 = 10_000;
 
-/// How long after it has looked through all rows a member does that again if it meets damage, in
+/// The minimum time between the end of a full corruption scan and the start of the next, in
 /// milliseconds.
 const LOOK_AGAIN_MS: u64 = 2_000;
 
-/// What a member says of an item that another one asked for.
+/// A replica's response to a request for one row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Row {
-    /// It cannot say that, or its state is older than the other one's.
+    /// The replica cannot read the row, or is behind the requester.
     Unknown,
     Gone,
     Here(Box<Item>),
 }
 
-/// What a member waits for, with a random number, so that nothing else counts.
+/// The current step of a row repair. The random ids filter out stale replies.
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Step {
     Pause,
@@ -61,23 +60,24 @@ enum Step {
     Write(u64, ItemKey),
 }
 
-/// Rows that cannot be read, and what is done about them.
+/// The corrupt rows of one replica, and the state of their repair.
 #[derive(Debug)]
 pub(super) struct Mending {
     rows: BTreeSet<ItemKey>,
-    /// The member looks for more of them after this key; none when it is through.
+    /// The key after which the corruption scan continues. The outer `None` means that the scan is
+    /// complete.
     look: Option<Option<ItemKey>>,
-    /// When it was through.
+    /// When the last corruption scan batch completed.
     looked_ms: u64,
-    /// What was written anew, and when.
+    /// The recently repaired keys, with the time of each repair.
     mended: BTreeMap<ItemKey, u64>,
     step: Step,
     due_ms: u64,
-    /// When the last row was mended, or the member began.
+    /// When the last row was repaired, or else when the repair began.
     since_ms: u64,
-    /// How often others were asked in vain since then.
+    /// The number of fetches since the last successful repair.
     vain: usize,
-    /// Requests that met damage, and the last damage.
+    /// The requests that hit a corrupt row and are waiting for its repair.
     waiting: Vec<Served>,
     why: String,
 }
@@ -102,18 +102,19 @@ impl Mending {
         self.rows.is_empty() && self.look.is_none() && self.waiting.is_empty()
     }
 
-    /// What was mended a while ago may be damaged anew.
+    /// Forgets old repairs, so that new corruption of those rows is repaired again.
     fn forget_mended(&mut self, now_ms: u64) {
         self.mended.retain(|_, at_ms| now_ms < *at_ms + AGAIN_MS);
     }
 
-    /// When it has to go on.
+    /// Returns when the next step is due, or `None` if the repair is finished or waiting for the
+    /// store.
     pub fn due_ms(&self) -> Option<u64> {
         let is_sure = matches!(self.step, Step::Look(_) | Step::Write(..));
         (!is_sure && !self.is_over()).then_some(self.due_ms)
     }
 
-    /// The store gets this entry, and with it a sound row, or none, for each item that it changes.
+    /// Removes the keys that a committed entry overwrites or deletes from the repair queue.
     pub fn on_committed(&mut self, command: &Command) {
         if broken(Variant::MendedByOlder) {
             return;
@@ -126,15 +127,16 @@ impl Mending {
         };
         for key in written.map(|write| &write.key).chain(dropped) {
             self.rows.remove(key);
-            // The answer may be older than this entry. It must not count even if a read meets the
-            // damage once more, before the store has applied the entry.
+            // Cancel the fetch, whose response may predate this entry. It must be ignored even if a
+            // read hits the corrupt row again before the store applies the entry.
             if matches!(&self.step, Step::Ask(_, asked) if asked == key) {
                 (self.step, self.due_ms) = (Step::Pause, 0);
             }
         }
     }
 
-    /// Those who wait for this item alone, or all.
+    /// Removes and returns the requests waiting for this single key, or all waiting requests for
+    /// `None`.
     fn release(&mut self, key: Option<&ItemKey>) -> Vec<Served> {
         let is_for = |served: &mut Served| {
             key.is_none_or(|key| only_item(served).is_some_and(|only| only == key))
@@ -148,7 +150,7 @@ impl Mending {
     }
 }
 
-/// The item that a request is about; none if it is about several.
+/// Returns the key that a request accesses, or `None` if it reads many items.
 fn only_item(served: &Served) -> Option<&ItemKey> {
     let is_about_many =
         matches!(served.request.ask, Ask::List(_) | Ask::Follow(_) | Ask::History(..));
@@ -156,11 +158,12 @@ fn only_item(served: &Served) -> Option<&ItemKey> {
 }
 
 impl Group {
-    /// A row of the group cannot be read: this one, if it is known.
+    /// Starts or extends a repair after a corrupt row was detected. `key` identifies the row, if
+    /// known.
     pub fn on_damage(&mut self, shell: &mut Shell, key: Option<&ItemKey>) {
         let has_others = self.nodes().any(|node| node != shell.me.node);
         if self.copying.is_some() || !has_others {
-            // Either all rows are replaced anyway, or nobody else has them.
+            // A snapshot is replacing all rows anyway, or there is no other replica.
             return;
         }
         let now_ms = shell.now_ms();
@@ -178,7 +181,8 @@ impl Group {
         self.go_on_mending(shell);
     }
 
-    /// Whether there is hope that this item can be read soon, or all of them.
+    /// Returns true if a repair of this key, or of any row for `None`, is pending and has not
+    /// stalled.
     pub fn awaits(&self, shell: &Shell, key: Option<&ItemKey>) -> bool {
         let Some(mending) = &self.mending else {
             return false;
@@ -190,7 +194,7 @@ impl Group {
         is_awaited && shell.now_ms() < mending.since_ms + HOPE_MS
     }
 
-    /// The leader met damage when it read for a client.
+    /// Handles a client request that hit a corrupt row: queues it until the repair, or rejects it.
     pub fn on_unreadable(&mut self, shell: &mut Shell, served: Served, why: String) {
         let key = only_item(&served).cloned();
         self.on_damage(shell, key.as_ref());
@@ -206,13 +210,14 @@ impl Group {
             None => mending.look.is_none(),
         });
         if is_hopeless && self.lame_ms.is_none_or(|at_ms| now_ms >= at_ms + AGAIN_MS) {
-            // Another member can still read it. The file is replaced when this node starts again.
+            // Transfer leadership to a replica that can read the row. The corrupt file is replaced
+            // when this node restarts.
             self.lame_ms = Some(now_ms);
             self.raft.hand_over(now_ms, None, &mut self.deeds);
         }
     }
 
-    /// Goes on with damaged rows, if this member waits for nothing else.
+    /// Runs the next step of the row repair if it is due.
     pub fn go_on_mending(&mut self, shell: &mut Shell) {
         let now_ms = shell.now_ms();
         let has_trouble = self.has_trouble();
@@ -257,7 +262,7 @@ impl Group {
         }
     }
 
-    /// The store has looked for rows that cannot be read.
+    /// Handles a batch of results from the corruption scan.
     pub fn on_damaged(&mut self, shell: &mut Shell, step: u64, reply: Result<StrictReply, String>) {
         let mending = self.mending.as_mut();
         let Some(mending) = mending.filter(|mending| mending.step == Step::Look(step)) else {
@@ -271,14 +276,14 @@ impl Group {
                 mending.rows.extend(new);
                 reached.map(Some)
             }
-            // The next read that meets damage has it look again.
+            // Abandon the scan. The next read of a corrupt row restarts it.
             _ => None,
         };
         self.go_on_mending(shell);
         self.carry_out(shell);
     }
 
-    /// Another member says what it has in place of a damaged row.
+    /// Overwrites a corrupt row with the version fetched from another replica.
     pub fn on_row(&mut self, shell: &mut Shell, number: u64, row: Row) {
         let Some(mending) = &mut self.mending else {
             return;
@@ -305,7 +310,8 @@ impl Group {
         shell.store(StrictRequest::Commit(work.commit), Job::Mended(self.id, step));
     }
 
-    /// The store has written the row anew, or could not.
+    /// Handles the completion or failure of a repair write, and retries the requests that waited
+    /// for it.
     pub fn on_mended(&mut self, shell: &mut Shell, step: u64) {
         let Some(mending) = &mut self.mending else {
             return;
@@ -326,7 +332,8 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// Another member asks for an item that it cannot read, and has applied this entry.
+    /// Serves a row to a replica that is repairing it, provided that this replica has reached index
+    /// `applied`.
     pub fn on_asked_for_row(
         &mut self,
         shell: &mut Shell,
@@ -345,14 +352,14 @@ impl Group {
         shell.store(read, Job::Row { group, key, to });
     }
 
-    /// All rows are replaced by a copy. No answer about a single one may come between: the copy would
-    /// not take it away again if the item is deleted by then.
+    /// Cancels the repair because a snapshot is replacing all rows. A late repair could resurrect
+    /// an item that the snapshot no longer contains.
     pub fn end_mending(&mut self, shell: &mut Shell) {
         self.give_back_damaged(shell, None);
         self.mending = None;
     }
 
-    /// Whoever waits for an item asks the next leader.
+    /// Redirects the requests that are waiting for a repair to the next leader.
     pub fn give_back_damaged(&mut self, shell: &mut Shell, leader: Option<NodeId>) {
         let Some(mending) = &mut self.mending else {
             return;
@@ -364,7 +371,8 @@ impl Group {
     }
 }
 
-/// The store has read an item for another member; none if that says nothing.
+/// Sends the result of a row read to the repairing replica. `reply` is `None` if the result is
+/// unusable.
 pub(super) fn on_row_read(
     shell: &mut Shell,
     group: Partition,

@@ -1,6 +1,6 @@
-//! What the groups of two nodes say to each other.
+//! Messages between the Raft groups of two nodes.
 //!
-//! Promises: all that a node has for another one in one step goes in one message.
+//! Guarantees: everything that one step produces for a peer is sent in a single message.
 
 use std::sync::Arc;
 
@@ -16,81 +16,86 @@ use super::super::well_formed::in_range;
 use super::mending::Row;
 use super::{founding, polls};
 
-/// What the groups of two nodes say to each other: everything of one step in one message.
+/// A batch of everything that a node's Raft groups send to one peer in one step.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Message {
-    /// The id of the founding that the sender knows, or 0. Nodes with different ones have nothing to
-    /// say to each other.
+    /// The sender's bootstrap id, or 0 before the bootstrap. Nodes with different ids ignore each
+    /// other's group traffic.
     pub(super) founding: u64,
-    /// The life of the sender's store, see [`Member::life`].
+    /// The sender's store id, see [`Member::store_id`].
     pub(super) life: u64,
-    /// What time it is for the sender, in microseconds since the Unix epoch.
+    /// The sender's wall clock, in microseconds since the Unix epoch.
     pub(super) wall_us: u64,
     pub(super) founding_talk: Vec<founding::Message>,
     pub(super) raft: Vec<(Partition, raft::Message)>,
-    /// What members say about copies of their items.
+    /// Snapshot transfer and row repair messages, by group.
     pub(super) talk: Vec<(Partition, Talk)>,
-    /// Whether the receiver should say something, so that the sender learns of its life.
+    /// True if the receiver should reply, so that the sender learns its store id.
     pub(super) greets: bool,
     pub(super) calls: Vec<(Partition, Call)>,
     pub(super) asks: Vec<Ask>,
-    /// Replies to questions, by their numbers.
+    /// Replies to forwarded requests, by RPC id.
     pub(super) replies: Vec<(u64, Reply)>,
     pub(super) polls: polls::Said,
 }
 
-/// What members say to each other about copies.
+/// A message for snapshot transfer, replica audit or row repair.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(super) enum Talk {
-    /// The leader's log does not reach back to what the receiver lacks. The leader has applied this
-    /// entry. The receiver shall have the items, or the log alone.
+    /// Sent by the leader when the receiver needs compacted entries. `applied` is the leader's
+    /// applied position. A witness fetches only the group state.
     Behind { applied: (Index, Term), keeps_log: bool },
-    /// Asks for a page that is not older than this entry.
+    /// Sent by a snapshot receiver or an auditing leader to request a page that is at least as
+    /// recent as index `applied`.
     Ask { number: u64, from: Mark, applied: Index },
-    /// The answer, with the same number.
+    /// Sent in response to `PageRequest`, with the same id.
     Page { number: u64, page: Box<Page> },
-    /// The sender cannot read this item, and asks for it as it is after this entry or a later one.
+    /// Sent by a replica with a corrupt row to request the item as of index `applied` or later.
     AskRow { number: u64, key: ItemKey, applied: Index },
-    /// The answer, with the same number.
+    /// Sent in response to `RowRequest`, with the same id.
     Row { number: u64, row: Row },
 }
 
-/// A client's request, as one node puts it to another.
+/// A client request that one node forwards to another.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in super::super) struct Ask {
     pub(super) question: u64,
     pub(super) request: Arc<Request>,
-    /// How long the client still waits. Only this travels, since clocks differ.
+    /// The client's remaining time. A duration rather than a deadline, because clocks differ
+    /// between nodes.
     pub(super) timeout_ms: u64,
-    /// Whether the receiver shall ask the leader if it is another node: the sender does not reach
-    /// it.
+    /// True if the sender cannot reach the leader, so the receiver should relay the request instead
+    /// of redirecting it.
     pub(super) relays: bool,
-    /// What the request's tables derive, as far as the sender knows.
+    /// The sender's history and index definitions for the request's tables.
     pub(super) derivations: Vec<Arc<Derivation>>,
 }
 
-/// What a node wants of a member.
+/// A one-way instruction from any node to a group member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in super::super) enum Call {
-    /// Stand for election, unless there is a leader.
+    /// Sent to the preferred leader of a leaderless group: start an election unless a leader is
+    /// known.
     Lead,
-    /// See to it that there is a leader.
+    /// Sent to all members after a request timed out: leave quiescence, and elect a leader if there
+    /// is none.
     Wake,
-    /// Have the group forget its answers to what was first sent before this time, in microseconds
-    /// since the Unix epoch: this node has too many.
+    /// Sent to the leader by a node whose deduplication tables are too large: expire the records of
+    /// requests first sent before this time, in microseconds since the Unix epoch.
     Forget { before_us: u64 },
 }
 
-/// What a member says to a client's request.
+/// A group member's reply to a routed client request.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(in super::super) enum Reply {
     Told(Response),
-    /// This member does not lead, or leads no more. With `may_be_done`, the request is in its log.
+    /// The member is not, or no longer, the leader. If `may_have_applied` is set, the request is in
+    /// its log and may still commit.
     Elsewhere {
         leader: Option<NodeId>,
         may_be_done: bool,
     },
-    /// Nobody led while the client waited, and nothing was done.
+    /// No leader was available before the deadline. The request was not executed.
     NoLeader,
 }
 
@@ -117,17 +122,17 @@ impl Message {
             && self.asks.iter().all(is_valid)
     }
 
-    /// Whether its sender knows that groups were founded.
+    /// Returns true if the sender knows a bootstrap decision.
     pub fn is_founded(&self) -> bool {
         self.founding != 0
     }
 
-    /// Whether it brings requests of clients, who wait.
+    /// Returns true if the message carries forwarded client requests.
     pub fn is_awaited(&self) -> bool {
         !self.asks.is_empty()
     }
 
-    /// Takes the time that the message waited or travelled off its clients' time.
+    /// Subtracts queueing or transit time from the timeouts of the forwarded requests.
     pub fn spend(&mut self, by_ms: u64) {
         for ask in &mut self.asks {
             ask.timeout_ms = ask.timeout_ms.saturating_sub(by_ms);

@@ -1,50 +1,52 @@
-//! All groups of a node: takes requests of clients and messages of peers, and has the store work.
+//! Multi-Raft: the state machine for all Raft groups of a node. It takes client requests and peer
+//! messages, and emits network and store effects.
 //!
-//! # The way of a write
+//! # The write path
 //!
-//! The node that gets a client's request sends it to the leader of the item's group, and again to
-//! the next leader if that one goes, always under the same name, until the client's time is over.
-//! The leader takes requests on one item one after the other: it reads the item and the remembered
-//! answer, from the entries under way or else from the store, lets [`judge`](super::judge) decide,
-//! and proposes the outcome. When the entry is committed, it answers.
+//! The node that receives a request forwards it to the leader of the item's group. After a leader
+//! change it retries with the same request id, until the client's deadline. The leader serializes
+//! the requests for each item. It reads the item and the deduplication record from its in-flight
+//! entries or from the store, calls [`evaluate`](super::evaluate), and proposes the result. It
+//! responds once the entry is committed.
 //!
-//! | file | what is in it |
+//! | module | contents |
 //! | --- | --- |
-//! | `asking.rs` | what a node does for a client until it has an answer |
-//! | `serving.rs` | what a member does with requests, and how its leader decides |
-//! | `overlay.rs` | the writes that the store may not show yet |
-//! | `waits.rs` | answers that wait for a commit, or for a confirmation |
-//! | `polls.rs` | how one question confirms for many groups that they are still led |
-//! | `group.rs` | one group: carries out what the agreement asks for |
-//! | `commits.rs` | how its commits get to the store, also when that fails |
-//! | `layout.rs` | has groups follow the cluster's layout |
-//! | `absent.rs` | has other nodes keep the log for members that are away |
-//! | `copying.rs` | how a member gets a group's items from another one |
-//! | `mending.rs` | how it gets back rows that it cannot read |
-//! | `scrub.rs` | finds such rows before a client does |
-//! | `audit.rs` | compares the rows of members |
-//! | `founding.rs`, `begin.rs` | the decision that founds all groups, and what comes of it |
-//! | `operating.rs` | operations, which the table's data type carries out |
-//! | `ends.rs` | items that end |
-//! | `dropping.rs` | what becomes of deleted tables |
-//! | `listing.rs`, `following.rs` | lists of items, and which of them changed |
-//! | `deriving.rs`, `post.rs` | histories and indexes, and how entries get to other groups |
-//! | `transacting.rs` | the coordinators of transactions |
-//! | `together.rs` | transactions whose items belong to one group |
-//! | `claims.rs` | what leaders do about the claims of transactions |
-//! | `clocks.rs` | the cluster's time |
-//! | `recovering.rs` | founds groups anew when a majority is gone for good |
-//! | `stored.rs` | what the store's replies are for |
-//! | `looks.rs` | what operators see: partitions that lack copies, or a leader |
-//! | `messages.rs` | what the groups of two nodes say to each other |
-//! | `shell.rs` | what the groups share: the store's jobs and the way to other nodes |
-//! | `tests/` | whole nodes in virtual time |
+//! | `router` | routing and retries of client requests |
+//! | `requests` | request handling on a group member |
+//! | `overlay` | writes that store reads may not reflect yet |
+//! | `response_queue` | responses that wait for a commit or a ReadIndex round |
+//! | `read_index` | ReadIndex batched across groups |
+//! | `dedup` | expiry and size limit of deduplication tables |
+//! | `group` | one group member, which executes Raft's actions |
+//! | `commits` | pipelining and retry of store commits |
+//! | `layout` | reconciliation of memberships with the cluster layout |
+//! | `witness` | witnesses that replace members that are down |
+//! | `snapshot` | snapshot transfer |
+//! | `row_repair` | repair of corrupt rows from other replicas |
+//! | `scrub` | background scan for corrupt rows |
+//! | `audit` | consistency check between replicas |
+//! | `bootstrap`, `bootstrap_driver` | the Paxos decision that creates all groups, and its execution |
+//! | `operations` | operations that run in a data type module |
+//! | `expiry` | TTL expiry |
+//! | `drop_table` | purging of dropped tables |
+//! | `scan`, `change_feed` | range scans and the change feed |
+//! | `derived`, `outbox` | histories, indexes and delivery of global index updates |
+//! | `coordinators` | transaction coordinators |
+//! | `single_group` | transactions within one group |
+//! | `intents` | handling of write intents on the leader |
+//! | `clocks` | cluster time |
+//! | `recovery` | forced reconfiguration after the permanent loss of a majority |
+//! | `store_replies` | dispatch of store replies |
+//! | `status` | reports of under-replicated and leaderless partitions |
+//! | `messages` | messages between nodes |
+//! | `context` | state shared by all groups: store jobs and outgoing messages |
+//! | `tests` | simulation of whole nodes in virtual time |
 //!
-//! # Founding
+//! # Bootstrap
 //!
-//! Groups begin to exist with the first strict table. One decision founds all of them: a round of
-//! Paxos in which *every* node of the layout must take part in both phases, so that no node can
-//! ever know another founding. Each node puts its answers on disk before it gives them.
+//! The groups are created with the first strict table, by a single Paxos decision. *Every* node of
+//! the layout must take part in both phases, so no two nodes can learn different decisions. Each
+//! node persists its Paxos state before responding.
 
 mod absent;
 mod asking;
@@ -110,92 +112,94 @@ use scrub::Scrub;
 use shell::{Asker, Job, Served, Shell};
 use transacting::Transacting;
 
-/// What happens to a node's groups.
+/// An input to the state machine of a node's Raft groups.
 #[derive(Debug)]
 pub enum Event {
-    /// A client asks something of this node, and waits for this many milliseconds.
+    /// A client request arrived. The client waits for `timeout_ms`.
     Client { request: u64, ask: Arc<Request>, timeout_ms: u64 },
-    /// A message of another node's groups.
+    /// A message arrived from the Raft groups of another node.
     Peer { from: NodeId, message: Message },
-    /// A message never left this node.
+    /// The transport could not send a message, so the peer certainly did not receive it.
     Undelivered { to: NodeId, message: Message },
-    /// A store effect is done.
+    /// The store has completed a request.
     Stored { job: u64, reply: Result<StrictReply, String> },
-    /// A data type has carried out an operation, or says why it did not.
+    /// A data type module has run an operation, or failed to.
     Ran { job: u64, made: Made },
-    /// This node stopped answering, or its connection broke.
+    /// A peer stopped responding, or its connection broke.
     Suspected { node: NodeId },
-    /// This node answers again.
+    /// A suspected peer is responding again.
     Back { node: NodeId },
-    /// Strict tables exist, and these nodes should hold each partition, the first one preferred as
-    /// its leader. `nodes` are all nodes of the cluster, with those that are leaving: they may know
-    /// of a founding that others have not heard of. The node repeats this whenever it changes.
+    /// Strict tables exist, and `primaries` lists the nodes that should hold each partition,
+    /// preferred leader first. `nodes` includes leaving nodes, which may know of a bootstrap that
+    /// the others missed. The runtime sends this on every layout change.
     Wanted {
         owners: Vec<(Partition, Vec<NodeId>)>,
         nodes: Vec<NodeId>,
         cluster: u64,
-        /// Whether this node begins what others wait for: it is the first seed.
+        /// True if this node is the first seed, which initiates the recovery of a cloned cluster.
         is_first: bool,
     },
-    /// These tables have histories or indexes, or had some. The node says so before any request for them.
+    /// The catalog's definitions for tables that have or had a history or indexes. The runtime
+    /// sends them before any request for these tables.
     Derive(Vec<Arc<Derivation>>),
-    /// Somebody wants to know how strict tables are, see [`Groups::seen`].
+    /// Starts a replication status check, see [`RaftGroups::under_replicated`].
     Look,
-    /// These nodes are gone for good: the others found anew what cannot go on without them. With
-    /// none, this node gives that up. [`Groups::recovered`] says what became of it.
+    /// Declares nodes permanently lost, and forces a reconfiguration of the groups that have no
+    /// quorum without them. `None` cancels the recovery. [`RaftGroups::recovered_partitions`]
+    /// returns the result.
     Recover { lost: Option<Vec<NodeId>> },
-    /// The node is about to stop: its groups hand over their leadership.
+    /// The node is shutting down, so its leaders transfer leadership.
     Stopping,
-    /// No further event is waiting, so the reads that have gathered are confirmed together. Needed only
-    /// while [`Groups::has_gathered`].
+    /// The event queue is empty, so the accumulated reads are confirmed in one ReadIndex batch.
+    /// Needed only while [`RaftGroups::has_batched_reads`].
     Pause,
-    /// Time passed: every 10 ms while [`Groups::is_busy`], and at least every 100 ms.
+    /// A timer tick: every 10 ms while [`RaftGroups::is_busy`], and otherwise at least every 100
+    /// ms.
     Tick,
 }
 
-/// What the groups of a node ask of their shell.
+/// An effect that a node's Raft groups request from the runtime.
 #[derive(Debug)]
 pub enum Effect {
-    /// Hand the message to the network. There is at most one for each node and step, however many
-    /// groups it concerns.
+    /// Send a message. Each step emits at most one message per peer, which covers all groups.
     Send { to: NodeId, message: Message },
-    /// Have the store work, and bring back its reply under this number.
+    /// Submit a store request, and return its reply with this job id.
     Store { job: u64, request: StrictRequest },
-    /// Have the table's data type carry out an operation, and bring back what it made under this
-    /// number.
+    /// Run an operation in the table's data type module, and return its result with this job id.
     Run { job: u64, run: Box<Run> },
-    /// Answer a client.
+    /// Send a response to a client.
     Respond { request: u64, response: Response },
-    /// Something that an operator should see.
+    /// Log a problem for the operator.
     Fault { text: String },
 }
 
-/// All groups of a node.
+/// The state machine for all Raft groups of a node.
 #[derive(Debug)]
 pub struct Groups {
-    /// Why the note about the founding cannot be read. This node then takes no part: it could help
-    /// to found groups a second time.
+    /// The error from decoding the stored bootstrap record. If set, the node stays passive, since
+    /// it could otherwise take part in a second bootstrap.
     damage: Option<String>,
     shell: Shell,
     clocks: Clocks,
     founding: Founding,
-    /// Nodes that know another founding.
+    /// Peers whose bootstrap id differs from this node's.
     strangers: BTreeMap<NodeId, Stranger>,
-    /// Messages about groups that this node does not know yet, and when they came.
+    /// Messages received before this node learned the bootstrap decision, with their arrival times.
     early: Vec<(u64, NodeId, Message)>,
-    /// The note about the founding that the store got last, and how many notes it still writes.
+    /// The bootstrap record most recently submitted to the store.
     noted: Bytes,
     notes: usize,
-    /// Groups that nobody has used since this node started.
+    /// Groups that have not been used since startup, and so have no running Raft instance.
     resting: BTreeMap<Partition, Saved>,
     groups: BTreeMap<Partition, Group>,
-    /// Groups that were founded anew, until the store knows that.
+    /// Groups whose forced reconfiguration is not yet persisted.
     renewing: BTreeMap<Partition, Renewal>,
-    /// Groups of another cluster, of which this node has a copy: they wait until they are founded anew.
+    /// Groups cloned from another cluster's disk. They stay inactive until a forced
+    /// reconfiguration.
     copies: BTreeMap<Partition, Saved>,
-    /// When the store is asked anew what it has, while the groups wait for that.
+    /// When to retry reloading the groups from the store. `None` unless a reload is pending.
     reading_ms: Option<u64>,
-    /// The groups that had been founded anew before the last recovery began.
+    /// The forced reconfigurations that preceded the latest recovery request.
     anew_before: Vec<Anew>,
     layout: Layout,
     asking: Asking,
@@ -203,22 +207,22 @@ pub struct Groups {
     looks: Looks,
     scrub: Scrub,
     audit: Audit,
-    /// The groups that a stopping node led, each with its reign.
+    /// The groups that this node led when shutdown began, each with its leadership epoch.
     handed_over: Option<Vec<(Partition, u64)>>,
-    /// How many bytes of remembered answers this node keeps, and when it counts them again.
+    /// The size limit for the deduplication records of all groups on this node.
     max_answer_bytes: usize,
     look_at_answers_ms: u64,
 }
 
 impl Groups {
-    /// A node as it starts, with what its store kept. `dice` gives random numbers.
+    /// Restores a node's groups from the stored state.
     pub fn new(me: NodeId, kept: Kept, now: Now, mut dice: Box<dyn FnMut() -> u64 + Send>) -> Self {
         let me = Member { node: me, life: kept.life };
         let (founding, damage) = match Founding::new(me, kept.founding.as_ref()) {
             Ok(founding) => (founding, None),
             Err(error) => (Founding::unknown(me), Some(error)),
         };
-        // Half of the numbers is left to count on.
+        // Clear the top bit, so that incrementing the id cannot overflow.
         let first_question = dice() >> 1;
         let mut shell = Shell::new(me, now, dice);
         shell.know(founding.founded());
@@ -255,7 +259,7 @@ impl Groups {
         }
     }
 
-    /// Takes one event, and appends what it asks for to `effects`.
+    /// Handles one event, and appends the resulting effects to `effects`.
     pub fn step(&mut self, now: Now, event: Event, effects: &mut Vec<Effect>) {
         if self.damage.is_some() && !matches!(event, Event::Client { .. } | Event::Tick) {
             return;
@@ -297,7 +301,7 @@ impl Groups {
         std::mem::swap(&mut self.shell.effects, effects);
     }
 
-    /// Takes what this node said to itself.
+    /// Processes the messages and replies that this node addressed to itself, until none remain.
     fn settle(&mut self) {
         loop {
             while let Some((question, reply)) = self.shell.replies.pop() {
@@ -314,7 +318,8 @@ impl Groups {
         }
     }
 
-    /// The group of a partition, if this node is a member. It is made when it is first used.
+    /// Returns the group of a partition, starting it on first use. Returns `None` if this node is
+    /// not a member.
     fn group(&mut self, partition: Partition) -> Option<&mut Group> {
         if let Some(saved) = self.resting.remove(&partition) {
             let group = Group::new(&mut self.shell, &saved);
@@ -327,7 +332,7 @@ impl Groups {
         self.groups.contains_key(&partition) || self.resting.contains_key(&partition)
     }
 
-    /// Calls a group, if this node is a member.
+    /// Runs `callback` on a partition's group. Returns false if this node is not a member.
     fn with(&mut self, partition: Partition, what: impl FnOnce(&mut Group, &mut Shell)) -> bool {
         if !self.resting.is_empty() {
             self.group(partition);
@@ -402,7 +407,7 @@ impl Groups {
         }
     }
 
-    /// Another node has a request for this one.
+    /// Handles a request forwarded by another node.
     fn on_ask(&mut self, from: NodeId, ask: Ask) {
         let asker = Asker { node: from, question: ask.question };
         if !ask.request.ask.is_read() && !self.shell.is_new(asker) {
@@ -427,7 +432,7 @@ impl Groups {
         });
     }
 
-    /// Has this node's member take a request.
+    /// Passes a request to the local member of its group, or redirects the sender if there is none.
     fn serve(&mut self, served: Served) {
         let partition = served.request.partition;
         let asker = served.asker;
@@ -448,7 +453,8 @@ impl Groups {
         self.shell.reply(asker, reply);
     }
 
-    /// Whether this node has a partition's items, though perhaps old ones.
+    /// Returns true if this node is a voter with a complete, possibly stale, replica of the
+    /// partition.
     fn may_show(&self, partition: Partition) -> bool {
         let me = self.shell.me;
         let group = self.groups.get(&partition);
@@ -504,8 +510,8 @@ impl Groups {
         let now_ms = self.shell.now_ms();
         self.begin_founding();
         self.renew();
-        // Each group is called once. One that is still due then, such as one whose store has yet to
-        // answer before it can try again, is called with the next tick.
+        // Each deadline fires once. A group that is still due afterwards, for example while waiting
+        // for the store before a retry, runs on the next tick.
         let later = self.shell.deadlines.split_off(&(now_ms + 1, Partition(0)));
         for (due_ms, partition) in std::mem::replace(&mut self.shell.deadlines, later) {
             self.with(partition, |group, shell| group.on_deadline(shell, due_ms));
@@ -522,7 +528,7 @@ impl Groups {
         self.follow_layout();
     }
 
-    /// Whether something is under way that needs a tick soon.
+    /// Returns true if work is in progress that needs frequent ticks.
     pub fn is_busy(&self) -> bool {
         let is_new = self.shell.founding == 0 && self.founding.is_wanted();
         let founds = is_new || self.founding.is_open() || self.is_renewing();
@@ -531,13 +537,13 @@ impl Groups {
         founds || works || !self.shell.deadlines.is_empty()
     }
 
-    /// Whether reads wait for [`Event::Pause`].
+    /// Returns true if reads are waiting for [`Event::Idle`] to start their ReadIndex batch.
     pub fn has_gathered(&self) -> bool {
         self.shell.polls.has_gathered()
     }
 
-    /// Whether the groups handed over all leaderships after [`Event::Stopping`], or found nobody to
-    /// take them.
+    /// Returns true once every leadership transfer started by [`Event::Stopping`] has completed or
+    /// been aborted.
     pub fn may_stop(&self) -> bool {
         let is_over = |(partition, reign): &(Partition, u64)| {
             let group = self.groups.get(partition);

@@ -1,8 +1,9 @@
-//! Operations: the table's data type carries them out at the leader, on the newest state.
+//! Data type operations, which the leader runs in the table's module against the item's latest
+//! state.
 //!
-//! The shell runs the module, and this takes a while. So one operation of an item is carried out at
-//! a time, and the others wait for their turn. If something else changed the item meanwhile, the
-//! operation is carried out again on what is there now. Only its result is logged.
+//! The runtime calls the module asynchronously, so the operations on one item are queued and run
+//! one at a time. If another write changes the item meanwhile, the operation is run again on the
+//! new state. Only its result is logged.
 
 use std::collections::VecDeque;
 
@@ -16,38 +17,40 @@ use super::group::Group;
 use super::shell::{Job, Served, Shell};
 use super::{Effect, Groups};
 
-/// What a data type is to carry out.
+/// An operation for the runtime to run in a data type module.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Run {
     pub key: ItemKey,
     pub operation: Bytes,
-    /// The present state; none if there is no item.
+    /// The item's current state, or `None` if the item does not exist.
     pub state: Option<Bytes>,
-    /// A number that no other operation on the item has, and the cluster's time in microseconds
-    /// since the Unix epoch.
+    /// An id that is unique among the item's operations, and the cluster time in microseconds since
+    /// the Unix epoch.
     pub event: (u64, u64),
 }
 
-/// A request that is to be decided.
+/// A request together with the stored state needed to evaluate it.
 #[derive(Debug)]
 pub(super) struct Matter {
     pub served: Served,
-    /// What the store has of the item, and of the answer to the request.
+    /// The item as read from the store.
     pub stored: Option<Item>,
     pub answer: Option<Answer>,
-    /// The job that read this; 0 if none did. The overlay keeps what came later until this ends.
+    /// The job id of the store read, or 0 if there was none. The overlay retains later writes until
+    /// this read is released.
     pub read: u64,
 }
 
 impl Matter {
-    /// A request for which nothing was read, but perhaps for the item.
+    /// Wraps a request that holds no store read open and has no stored deduplication record.
     pub fn alone(served: Served, stored: Option<Item>) -> Self {
         Matter { served, stored, answer: None, read: 0 }
     }
 }
 
 impl Group {
-    /// Has the data type carry out the operation, or has it wait for its turn.
+    /// Runs the request's operation in the module, or queues it behind the item's running
+    /// operation.
     pub(super) fn operate(&mut self, shell: &mut Shell, matter: Matter, item: Option<&Item>) {
         let request = &matter.served.request;
         let Some(operation) = request.ask.operation() else {
@@ -68,7 +71,7 @@ impl Group {
         shell.run(run, Job::Run { reign, on, matter: Box::new(matter) });
     }
 
-    /// The data type is done. The next operation has its turn.
+    /// Evaluates a request with its module result, and starts the item's next queued operation.
     pub(super) fn on_ran(&mut self, shell: &mut Shell, reign: u64, matter: Matter, ran: &Ran) {
         let key = matter.served.request.key.clone();
         let mut waiting = self.operating.remove(&key).unwrap_or_default();
@@ -90,7 +93,7 @@ impl Group {
             self.decide(shell, next, None);
         }
         if let Some(others) = self.operating.get_mut(&key) {
-            // One that changed its place with another is no worse off.
+            // Queued operations are concurrent, so reordering them is harmless.
             others.extend(waiting);
         }
         self.carry_out(shell);
@@ -98,7 +101,7 @@ impl Group {
 }
 
 impl Groups {
-    /// A data type has carried out an operation, or says why it did not.
+    /// Passes the result of a module call to the group that requested it.
     pub(super) fn on_made(&mut self, job: u64, made: Made) {
         if let Some(Job::Run { reign, on, matter }) = self.shell.jobs.remove(&job) {
             let partition = matter.served.request.partition;
@@ -111,7 +114,7 @@ impl Groups {
 }
 
 impl Shell {
-    /// Has the table's data type work.
+    /// Emits the effect that runs an operation in the table's module.
     fn run(&mut self, run: Run, job: Job) {
         let job = self.note(job);
         let run = Box::new(run);

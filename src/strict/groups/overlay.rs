@@ -1,10 +1,10 @@
-//! The writes of a group that its store may not show yet.
+//! An in-memory overlay of the writes that store reads may not reflect yet.
 //!
-//! A leader decides on the newest state of an item. That is the last write under way, or else what
-//! the store has. Reads of the store take a while, and entries are applied meanwhile: a read may
-//! return what was there before. So a write stays here until every read that began before it was
-//! applied has returned. Whoever looks here when a read returns, and only then takes the result of
-//! the read, has the newest state at that moment.
+//! A leader evaluates requests against an item's latest state: its last in-flight write, or else
+//! the stored item. Store reads are asynchronous and may miss entries that are applied
+//! concurrently. A write therefore stays in the overlay until every read that began before it was
+//! applied has completed. Checking the overlay when a read completes, and falling back to the
+//! read's result, yields the latest state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -15,29 +15,31 @@ use super::super::range::KeyRange;
 use super::super::request::{Item, Name, Version};
 use super::super::sabotage::{Variant, broken};
 
-/// How many bytes of committed entries may wait for the store: as much as some seconds of a disk, and
-/// little enough that a few slow groups do not fill the memory.
+/// The size limit of committed entries waiting for the store: a few seconds of disk writes, yet
+/// small enough that several slow groups cannot exhaust memory.
 const MAX_BYTES: usize = 32 << 20;
 
-/// An item as a write left it, and the write's index.
+/// The log index of a write and the resulting item, which is `None` after a delete.
 pub(super) type Left = (Index, Option<Item>);
 
-/// The writes on each item, in their order, with their indexes and versions.
+/// The writes to each item in log order, with their indexes and versions.
 type Writes = BTreeMap<ItemKey, Vec<(Index, Version, Arc<Write>)>>;
 
 #[derive(Debug, Default)]
 pub(super) struct Overlay {
-    /// By how much versions exceed indexes: that rises with some entries, and holds from there on.
+    /// The offsets between log indexes and item versions, each with the index from which it
+    /// applies.
     offsets: Vec<(Index, u64)>,
-    /// Committed entries that the store may not show yet, on every member.
+    /// The committed entries that store reads may not reflect yet. Kept on followers too.
     committed: VecDeque<Arc<Entry>>,
-    /// How many bytes these have.
+    /// The total size of the `committed` entries.
     bytes: usize,
-    /// How far the store applied them, with the last read that began before it said so.
+    /// Indexes that the store has applied, each with the last read job started before the store
+    /// confirmed it.
     applied: VecDeque<(Index, u64)>,
-    /// The reads that have not returned, by their numbers, which rise.
+    /// The job ids of the outstanding store reads, in ascending order.
     reads: VecDeque<u64>,
-    /// The leader alone has these: the writes on each item, committed or not, in their order.
+    /// The committed and uncommitted writes by item. `None` unless this member is the leader.
     writes: Option<Writes>,
 }
 
@@ -46,20 +48,20 @@ impl Overlay {
         Overlay { offsets: vec![(0, offset)], ..Overlay::default() }
     }
 
-    /// The version that an entry gives its item, or the last of its items.
+    /// Returns the version of the last write in the entry at `index`.
     pub fn version(&self, index: Index) -> Version {
         let mut offsets = self.offsets.iter().rev();
         let offset = offsets.find(|(from, _)| *from <= index);
         Version(index + offset.map_or(0, |(_, offset)| *offset))
     }
 
-    /// Versions exceed indexes by this much from this entry on.
+    /// Sets the version offset for the entries from `index` on.
     pub fn raise(&mut self, index: Index, offset: u64) {
         self.offsets.retain(|(from, _)| *from < index);
         self.offsets.push((index, offset));
     }
 
-    /// An entry has several writes, and raises later versions by this much.
+    /// Increases the version offset for an entry with several writes, unless that was already done.
     pub fn grow(&mut self, index: Index, by: u64) {
         if by == 0 {
             return;
@@ -70,7 +72,7 @@ impl Overlay {
         }
     }
 
-    /// The writes of an entry, with their versions.
+    /// Pairs the writes of an entry with their versions.
     fn versions<'w>(
         &self,
         index: Index,
@@ -80,7 +82,7 @@ impl Overlay {
         (first..).map(Version).zip(writes)
     }
 
-    /// This member leads, and decides from now on.
+    /// Builds the per-item index of writes that a leader needs to evaluate requests.
     pub fn lead(&mut self) {
         let mut writes = Writes::new();
         for entry in &self.committed {
@@ -92,13 +94,13 @@ impl Overlay {
         self.writes = Some(writes);
     }
 
-    /// This member leads no more: what it proposed after the last committed entry may not happen.
+    /// Discards the leader's uncommitted writes, which may never commit.
     pub fn follow(&mut self, committed: Index) {
         self.offsets.retain(|(from, _)| *from <= committed);
         self.writes = None;
     }
 
-    /// The leader proposed these writes in one entry.
+    /// Adds the writes of a newly proposed entry.
     pub fn propose(&mut self, index: Index, proposed: &[Arc<Write>]) {
         self.grow(index, proposed.len() as u64 - 1);
         let versions = self.versions(index, proposed);
@@ -110,20 +112,20 @@ impl Overlay {
         }
     }
 
-    /// These entries are committed.
+    /// Adds newly committed entries.
     pub fn commit(&mut self, entries: &[Arc<Entry>]) {
         self.bytes += entries.iter().map(|entry| size_bytes(entry)).sum::<usize>();
         self.committed.extend(entries.iter().cloned());
     }
 
-    /// The store applied everything up to this index. `last_read` is the number of the last read
-    /// that it was asked for before it said so.
+    /// Records that the store has applied the log up to `index`. `last_read` is the last job id
+    /// issued before that confirmation.
     pub fn apply(&mut self, index: Index, last_read: u64) {
         self.applied.push_back((index, last_read));
         self.clean();
     }
 
-    /// Whether the store is so far behind that the leader should propose nothing more.
+    /// Returns true if the store lags so far that the leader must stop proposing (backpressure).
     pub fn is_full(&self) -> bool {
         self.bytes > MAX_BYTES
     }
@@ -139,7 +141,7 @@ impl Overlay {
         self.clean();
     }
 
-    /// Forgets what every read of the store shows by now.
+    /// Evicts the entries that every outstanding and future store read reflects.
     fn clean(&mut self) {
         while let Some((applied, last_read)) = self.applied.front() {
             let is_awaited = self.reads.front().is_some_and(|first| first <= last_read);
@@ -153,14 +155,15 @@ impl Overlay {
                 }
             }
             let applied = *applied;
-            // Nobody asks any more for the versions of earlier entries.
+            // The version offsets of evicted entries are no longer needed.
             let rest = self.offsets.partition_point(|(from, _)| *from <= applied);
             self.offsets.drain(..rest.saturating_sub(1));
             self.applied.pop_front();
         }
     }
 
-    /// The item after the last write up to this index; none if the store shows it.
+    /// Returns the item after its last write through index `up_to`, or `None` if the stored item is
+    /// current.
     pub fn item(&self, key: &ItemKey, up_to: Index) -> Option<Left> {
         let writes = self.writes.as_ref()?.get(key)?.iter().rev();
         writes
@@ -168,7 +171,8 @@ impl Overlay {
             .find_map(|(index, version, write)| Some((*index, write.made(*version)?)))
     }
 
-    /// The version of the last change of an item up to this index; none if the store shows it.
+    /// Returns the version of the item's last change through index `up_to`, or `None` if the stored
+    /// item is current.
     pub fn changed(&self, key: &ItemKey, up_to: Index) -> Option<Version> {
         let mut writes = self.writes.as_ref()?.get(key)?.iter().rev();
         let is_it = |(index, _, write): &&(Index, Version, Arc<Write>)| {
@@ -177,14 +181,14 @@ impl Overlay {
         writes.find(is_it).map(|(_, version, _)| *version)
     }
 
-    /// The items of this range that were written, by the writes up to this index.
+    /// Returns the overlay's items in a key range, as of index `up_to`.
     pub fn items(&self, range: &KeyRange, up_to: Index) -> Vec<(ItemKey, Left)> {
         let writes = self.writes.iter().flat_map(|writes| range.of(writes));
         let written = writes.filter_map(|(key, _)| Some((key.clone(), self.item(key, up_to)?)));
         written.collect()
     }
 
-    /// The committed writes after this version of the group, in their order.
+    /// Returns the committed writes with versions above `after`, in order.
     pub fn after(&self, after: Version) -> impl Iterator<Item = (Version, &Arc<Write>)> {
         let entries = self.committed.iter();
         let entries = entries.filter(move |entry| self.version(entry.index) > after);
@@ -192,7 +196,8 @@ impl Overlay {
         writes.filter(move |(version, _)| *version > after)
     }
 
-    /// What is remembered under a name, by a write that the store may not show yet.
+    /// Returns a request's deduplication record and its log index, or `None` if the overlay has no
+    /// such write.
     pub fn answer(&self, key: &ItemKey, name: Name) -> Option<(Index, &Answer)> {
         let mut writes = self.writes.as_ref()?.get(key)?.iter().rev();
         let is_it = |write: &Write| write.remembered().is_some_and(|answer| answer.name == name);
@@ -208,7 +213,7 @@ fn size_bytes(entry: &Entry) -> usize {
     size_of::<Entry>().max(bytes.sum())
 }
 
-/// Forgets the writes on an item up to this index.
+/// Removes an item's writes through index `up_to`.
 fn forget(writes: &mut Option<Writes>, key: &ItemKey, up_to: Index) {
     if let Some(writes) = writes
         && let Some(of_item) = writes.get_mut(key)

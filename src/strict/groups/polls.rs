@@ -1,22 +1,22 @@
-//! How a node finds out that it still leads, for many groups at once.
+//! Batched ReadIndex: confirms leadership for many Raft groups with one round trip per peer.
 //!
-//! Before a leader answers a read, somebody whose vote a newer leader would have needed must say that
-//! it has not voted for one. A leader can ask the members of its group for that, each time, but two
-//! messages and all that goes with them cost more than the read. A node leads many groups, though,
-//! whose other members are on the same few nodes, and mostly nobody votes.
+//! Before serving a read, a leader needs confirmation from a member whose vote any newer leader
+//! would have required (thesis §6.4). A round of messages per group costs more than the read
+//! itself. However, a node leads many groups whose followers share a few nodes, and elections are
+//! rare.
 //!
-//! So each node counts how often one of its members entered another term, and says the count with
-//! everything that it says. A leader notes the count that came when a member last answered in the
-//! leader's own term. As long as the node says the same count, that member is in the same term, and
-//! has voted for nobody else. One question to the node, a *poll*, serves the reads of all groups that
-//! were there before it. It begins when the node has taken in all that came at the same time: else the
-//! first of ten reads would have a poll of its own. It does not wait for the answers to earlier polls,
-//! so a read takes one round trip, and the two nodes do not put each other to sleep in turns.
+//! Each node therefore counts the term changes of all its members, and includes that counter in
+//! every message. A leader records the counter that arrived with a follower's latest response in
+//! the current term. While the counter is unchanged, that follower is still in the term and has
+//! voted for no other leader. One *probe* of the follower's node thus confirms all earlier reads in
+//! all such groups. A probe is sent once the event queue is empty, so that concurrent reads share
+//! it. Probes are pipelined, so a read takes one round trip and the two nodes do not idle in turns.
 //!
-//! If the node says another count, or nothing for a while, the groups ask their members.
+//! If the counter has changed or the probe times out, the groups fall back to their own ReadIndex
+//! rounds.
 //!
-//! Promises: a read is answered only after a poll that began when its item had been read, or after a
-//! round of confirmations of its group.
+//! Guarantees: a read completes only after a probe that was sent after its item was read, or after
+//! a ReadIndex round of its group.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -30,55 +30,56 @@ use super::shell::Shell;
 use super::waits::Ready;
 use super::{Groups, Reply};
 
-/// How long the answer to a poll may take, in milliseconds: it comes from memory, so later the node
-/// is in trouble, and the groups ask all their members.
+/// The timeout of a ReadIndex probe, in milliseconds. Peers respond from memory, so a delay
+/// indicates a problem, and the groups fall back to their own rounds.
 const POLL_MS: u64 = 20;
 
-/// How many polls of one node may be under way. A node that answers slowly gets no more, and later
-/// reads share the next one.
+/// The limit on unacknowledged probes per peer. When it is reached, later reads share the next
+/// probe.
 const MAX_POLLS: usize = 4;
 
-/// What a node says about the terms of all its members, see [`Terms::said`].
+/// The number of term changes across all members of a node, see
+/// [`TermChangeCounter::reported_count`].
 pub(in super::super) type Count = u64;
 
-/// What a node says about polls in each message.
+/// The batched ReadIndex fields that every message between nodes carries.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub(in super::super) struct Said {
-    /// See [`Terms::said`].
+    /// The sender's term change counter, see [`TermChangeCounter::reported_count`].
     pub terms: Count,
-    /// The number of a poll, or 0.
+    /// The id of a probe that the receiver should acknowledge, or 0.
     pub asked: u64,
-    /// The number of the poll that this answers, or 0.
+    /// The id of the probe that this message acknowledges, or 0.
     pub answered: u64,
 }
 
-/// How often one of this node's members entered another term.
+/// Counts how often any of this node's Raft members has entered a new term.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(in super::super) struct Terms {
     count: Count,
-    /// The count when the step began.
     before: Count,
 }
 
 impl Terms {
-    /// `first` is random, so that no count of an earlier life of this process comes again.
+    /// Creates a counter from a random seed, so that it repeats no value of an earlier incarnation
+    /// of this process.
     pub fn new(first: Count) -> Self {
         let count = (first >> 1) + 1;
         Terms { count, before: count }
     }
 
-    /// A step of the node begins: what it says during one step leaves at its end.
+    /// Marks the start of a state machine step. Messages are sent when the step finishes.
     pub fn begin_step(&mut self) {
         self.before = self.count;
     }
 
-    /// A member entered another term.
+    /// Counts a term change of one local member.
     pub fn on_entered(&mut self) {
         self.count += u64::from(!broken(Variant::TermsUncounted));
     }
 
-    /// What the node says at the end of the step. 0 says nothing: during this step a member entered
-    /// another term, perhaps after it had answered somebody in the last one.
+    /// Returns the counter for this step's messages. Returns 0 (unknown) if a term changed during
+    /// the step, since a response from the old term may be in the same message.
     pub fn said(&self) -> Count {
         match self.count == self.before {
             true => self.count,
@@ -87,7 +88,8 @@ impl Terms {
     }
 }
 
-/// A member that followed this one, and what its node said then.
+/// A follower that has acknowledged this leader's term, with its node's term change counter at that
+/// time.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub(in super::super) struct Voucher {
     pub by: Member,
@@ -95,7 +97,7 @@ pub(in super::super) struct Voucher {
 }
 
 impl Voucher {
-    /// Whether no leader can be elected without the vote of this member or of the one that asks.
+    /// Returns true if no other leader can be elected without the vote of this follower or of `me`.
     pub fn is_enough(&self, me: Member, members: &Members) -> bool {
         let voters = &members.voters;
         let are_both_there = voters.contains(&self.by) && voters.contains(&me);
@@ -103,7 +105,7 @@ impl Voucher {
     }
 }
 
-/// The answer to a read, which waits until it is sure that its group has no newer leader.
+/// A read response that waits for a ReadIndex probe to confirm its group's leadership.
 #[derive(Debug)]
 pub(super) struct Read {
     pub group: Partition,
@@ -112,7 +114,7 @@ pub(super) struct Read {
     pub ready: Ready,
 }
 
-/// A poll that is under way.
+/// An unacknowledged ReadIndex probe, with the reads that it will confirm.
 #[derive(Debug)]
 struct Poll {
     number: u64,
@@ -120,12 +122,12 @@ struct Poll {
     reads: Vec<Read>,
 }
 
-/// What one other node is asked.
+/// The ReadIndex probes and waiting reads for one peer.
 #[derive(Debug, Default)]
 struct Polled {
-    /// The oldest one first.
+    /// The unacknowledged probes, oldest first.
     under_way: VecDeque<Poll>,
-    /// Reads that came later, for the next poll.
+    /// The reads that arrived after the last probe was sent.
     next: Vec<Read>,
 }
 
@@ -135,7 +137,7 @@ impl Polled {
     }
 }
 
-/// The polls of this node.
+/// Batches the leadership confirmations of all of a node's groups by peer.
 #[derive(Debug)]
 pub(super) struct Polls {
     nodes: BTreeMap<NodeId, Polled>,
@@ -143,7 +145,8 @@ pub(super) struct Polls {
 }
 
 impl Polls {
-    /// `last` is random, so that no answer to an earlier life of this process counts.
+    /// Creates a batcher. `last_probe_id` must be random, so that acknowledgements for an earlier
+    /// incarnation of this process are ignored.
     pub fn new(last: u64) -> Self {
         Polls { nodes: BTreeMap::new(), last: last >> 1 }
     }
@@ -157,12 +160,12 @@ impl Polls {
         self.nodes.values().any(|it| !it.under_way.is_empty())
     }
 
-    /// Whether a poll could begin.
+    /// Returns true if reads are waiting and a probe can be sent for them.
     pub fn has_gathered(&self) -> bool {
         self.nodes.values().any(Polled::is_due)
     }
 
-    /// Begins a poll of each node that is to be asked, and gives its number.
+    /// Starts a probe for each peer with waiting reads, and calls `send_probe` with its id.
     pub fn begin(&mut self, now_ms: u64, mut ask: impl FnMut(NodeId, u64)) {
         for (node, polled) in &mut self.nodes {
             if polled.is_due() {
@@ -177,7 +180,8 @@ impl Polls {
         }
     }
 
-    /// The reads to which this is the answer: those of its poll, and of all that began before.
+    /// Removes and returns the reads of the acknowledged probe and of all earlier probes to that
+    /// peer.
     fn end(&mut self, from: NodeId, number: u64) -> Vec<Read> {
         let Some(Polled { under_way, .. }) = self.nodes.get_mut(&from) else {
             return Vec::new();
@@ -187,7 +191,7 @@ impl Polls {
         ended.flat_map(|poll| poll.reads).collect()
     }
 
-    /// Returns the reads that wait for nodes of whose oldest poll this is so.
+    /// Removes and returns all reads for the peers whose oldest probe satisfies `is_lost`.
     fn give_up(&mut self, is_lost: impl Fn(NodeId, u64) -> bool) -> Vec<Read> {
         let mut lost = Vec::new();
         for (node, polled) in &mut self.nodes {
@@ -202,7 +206,8 @@ impl Polls {
 }
 
 impl Group {
-    /// The member whose node can say for all groups that they have no newer leader.
+    /// Returns the follower acknowledgement to use for batched ReadIndex, or `None` if the group
+    /// needs its own round.
     pub fn vouched(&self, shell: &Shell) -> Option<Voucher> {
         let is_fit = |voucher: &Voucher| {
             let members = self.raft.members();
@@ -211,8 +216,8 @@ impl Group {
         self.voucher.filter(is_fit)
     }
 
-    /// A member answered in this term, and its node said this of all terms. The lowest member is
-    /// asked, so that one poll serves many groups.
+    /// Records a follower's response in the current term. Prefers the lowest live member, so that
+    /// many groups probe the same peer.
     pub fn take_voucher(&mut self, shell: &Shell, by: Member, count: Count) {
         let is_better =
             |voucher: Voucher| by <= voucher.by || shell.down.contains(&voucher.by.node);
@@ -221,7 +226,8 @@ impl Group {
         }
     }
 
-    /// The node that was to vouch for this group said this of all terms; 0 if nothing.
+    /// Responds to a read if the peer's term change counter is unchanged, and otherwise falls back
+    /// to the group's own ReadIndex round. `count` is 0 if unknown.
     fn end_read(&mut self, shell: &mut Shell, read: Read, count: Count) {
         let Read { voucher, ready, .. } = read;
         if read.reign != self.reign || !self.leads {
@@ -240,7 +246,7 @@ impl Group {
 }
 
 impl Groups {
-    /// What a node says about polls.
+    /// Handles the probe and the probe acknowledgement in a peer's message.
     pub(super) fn on_polls(&mut self, from: NodeId, said: Said) {
         if said.answered != 0 {
             let reads = self.shell.polls.end(from, said.answered);
@@ -251,13 +257,13 @@ impl Groups {
         }
     }
 
-    /// A node is not there, or never got its poll: the groups ask their members.
+    /// Falls back to per-group ReadIndex for the reads that wait for an unreachable peer.
     pub(super) fn poll_in_vain(&mut self, node: NodeId) {
         let lost = self.shell.polls.give_up(|asked, _| asked == node);
         self.end_reads(lost, 0);
     }
 
-    /// The groups ask their members if a poll takes too long.
+    /// Falls back to per-group ReadIndex for the reads whose probe has timed out.
     pub(super) fn end_late_polls(&mut self) {
         let now_ms = self.shell.now_ms();
         let is_late = |_, since_ms| now_ms >= since_ms + POLL_MS;
@@ -265,11 +271,11 @@ impl Groups {
         self.end_reads(lost, 0);
     }
 
-    /// Answers these reads if the node says of their groups what it said before.
+    /// Completes batched reads, given the term change counter that their peer reported.
     fn end_reads(&mut self, reads: Vec<Read>, count: Count) {
         for read in reads {
             let Some(group) = self.groups.get_mut(&read.group) else {
-                // Whoever asked waits for an answer, and asks again.
+                // This node has left the group. The sender times out and retries.
                 continue;
             };
             group.end_read(&mut self.shell, read, count);
@@ -285,7 +291,8 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
 
-    /// Has a read wait, and returns the number of the poll that begins for it.
+    /// Adds a read, and returns the id of the probe started for it, or `None` if too many are in
+    /// flight.
     fn poll(polls: &mut Polls, question: u64) -> Option<u64> {
         let (node, life) = (NODE, 1);
         polls.add(Read {

@@ -1,7 +1,8 @@
-//! Has a leader deliver the letters in its group's [outbox](super::super::derived::outbox).
+//! Delivers a group's [outbox](crate::derived::outbox) records to the index partitions. Runs on the
+//! leader only.
 //!
-//! Promises: a group without letters has no timer for them; a new leader looks once, since the last one
-//! may have left some.
+//! Guarantees: a group with an empty outbox has no delivery timer. A new leader scans the outbox
+//! once, in case its predecessor left records.
 
 use super::super::derived::outbox::{Letter, Pass, mark_key};
 use super::super::derived::{Chore, index};
@@ -12,36 +13,39 @@ use super::claims::Errand;
 use super::group::Group;
 use super::shell::{Job, Shell};
 
-/// The least time between the beginnings of two passes, in milliseconds: letters that come meanwhile
-/// share a read and the entry that removes them. An index is to be less than a second behind.
+/// The minimum interval between the starts of two delivery passes, in milliseconds. Records written
+/// meanwhile share one read and one delete entry. A global index should lag by less than a second.
 const EVERY_MS: u64 = 500;
-/// The pause after a pass that left letters behind, in milliseconds.
+/// The delay after a pass that left records undelivered, in milliseconds.
 const AGAIN_MS: u64 = 1_000;
-/// How long a group may take to answer, in milliseconds: as long as it takes to get another leader.
+/// The timeout of a delivery, in milliseconds. Long enough for the destination to elect a new
+/// leader.
 const PATIENCE_MS: u64 = 4_000;
-/// How many letters a page has, and about how many bytes: some milliseconds of a disk.
+/// The record count and approximate size of an outbox page: a few milliseconds of disk time.
 const PAGE: u32 = 500;
 const PAGE_BYTES: u32 = 256 << 10;
 
-/// What a leader does about its outbox.
+/// A leader's schedule and progress for delivering its outbox.
 #[derive(Debug, Default)]
 pub(super) struct Post {
-    /// When the next pass begins; none if there are no letters that the present one will not see.
+    /// When the next pass is due, or `None` if no records have been added since the last pass
+    /// began.
     due_ms: Option<u64>,
     /// No pass begins before this time.
     earliest_ms: u64,
     pass: Option<Pass>,
-    /// The key after which the present pass has further letters.
+    /// The key after which the current pass continues, or `None` on its first and after its last
+    /// page.
     more: Option<ItemKey>,
 }
 
 impl Post {
-    /// The outbox has letters, or may have.
+    /// Schedules a delivery pass, because the outbox may contain records.
     pub fn on_letters(&mut self, now_ms: u64) {
         self.due_ms.get_or_insert(now_ms);
     }
 
-    /// When the group has to be called for them.
+    /// Returns when the next pass starts, or `None` if one is running or none is needed.
     pub fn due_ms(&self) -> Option<u64> {
         let due_ms = self.due_ms.filter(|_| self.pass.is_none());
         due_ms.map(|due_ms| due_ms.max(self.earliest_ms))
@@ -68,7 +72,7 @@ impl Post {
 }
 
 impl Group {
-    /// Begins a pass, if it is time.
+    /// Starts an outbox delivery pass if one is due.
     pub(super) fn attend_post(&mut self, shell: &mut Shell) {
         let now_ms = shell.now_ms();
         if self.post.due_ms().is_none_or(|due_ms| now_ms < due_ms) {
@@ -86,7 +90,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// The store has read a page of the outbox.
+    /// Sends a page of outbox records that the store has read, or ends the pass if the read failed.
     pub(super) fn on_letters(
         &mut self,
         shell: &mut Shell,
@@ -133,7 +137,7 @@ impl Group {
         self.end_page(shell);
     }
 
-    /// A group has answered its letters, or its time is over.
+    /// Handles a destination's response to an outbox delivery, or its timeout.
     pub(super) fn on_delivered(&mut self, shell: &mut Shell, to: Partition, response: &Response) {
         if let Some(pass) = &mut self.post.pass {
             pass.on_answer(to, matches!(response, Response::Written { .. }));
@@ -141,7 +145,8 @@ impl Group {
         }
     }
 
-    /// Removes the letters that have arrived, and goes on, once all groups have answered.
+    /// Deletes the acknowledged records and continues with the next page, once all destinations
+    /// have responded.
     fn end_page(&mut self, shell: &mut Shell) {
         let Some(arrived) = self.post.pass.as_mut().and_then(Pass::end_page) else {
             return;

@@ -1,17 +1,15 @@
-//! Founds groups anew when a majority of their members is gone for good.
+//! Forced reconfiguration of Raft groups that have permanently lost their majority.
 //!
-//! An operator says which nodes are lost. Those that are left decide on one founding that follows on
-//! the last one (`founding.rs`). Groups that still have a majority go on as they are. Each other one
-//! begins again at the member that has most of its log: this one applies all of it, and then is the
-//! group's only member, with a log that begins far beyond all indexes that were known. Whoever else
-//! had the group lets go of it. Others become members as they always do.
+//! An operator declares which nodes are lost, and the survivors agree on a new bootstrap decision
+//! (see the `bootstrap` module). Groups that still have a quorum are unchanged. Every other group
+//! is *reset*: the replica with the most up-to-date log applies all of it and becomes the only
+//! voter, with a log that restarts far beyond all known indexes. The other replicas are discarded,
+//! and members are added back through ordinary membership changes.
 //!
-//! Nodes take nothing from those that know an earlier founding, so a lost one that comes back takes
-//! part in nothing.
+//! Nodes ignore peers with an older bootstrap id, which fences a lost node that returns.
 //!
-//! Promises: what any member that is left has in its log stays, unless another one has more of it; no
-//! version is given twice; the versions of all items in these groups rise, since their last writes may
-//! be lost.
+//! Guarantees: everything in the chosen survivor's log is preserved. No version is assigned twice.
+//! The versions of all items in a reset group increase, because their latest writes may be lost.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,25 +30,25 @@ use super::group::Group;
 use super::looks::{Holding, are_usable, holders};
 use super::shell::{Job, Work};
 
-/// How many indexes the log of such a group skips: more than entries can be under way, so that its
-/// index tells whether a member's state is from before or after.
+/// How many log indexes a reset group skips. More than can be in flight, so an index shows whether
+/// a replica's state predates the reset.
 const SKIPPED: Index = 1 << 20;
-/// How many versions may have been given that nobody knows of any more. The present time, with what
-/// [versions may be ahead](AHEAD_US) of it, exceeds all of them by itself, unless clocks were wrong:
-/// these are more than a group writes in days.
+/// A margin for versions that only the lost members knew of: more than a group writes in days. It
+/// matters only if clocks were wrong, since the current time plus [`MAX_VERSION_LEAD_US`] otherwise
+/// exceeds all versions.
 const UNKNOWN_VERSIONS: u64 = 1 << 36;
-/// The pause before the store is asked again when it failed, in milliseconds.
+/// The delay before a failed store request is retried, in milliseconds.
 const RETRY_MS: u64 = 1_000;
 
-/// A group that was founded anew.
+/// The forced reconfiguration of one Raft group.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub(in super::super) struct Anew {
     pub group: Partition,
-    /// Its only member at first.
+    /// The group's only member right after the reset.
     pub founder: Member,
-    /// Its log begins after this index and term.
+    /// The index and term after which the new log starts.
     pub since: (Index, Term),
-    /// By how much versions exceed indexes since then.
+    /// The offset between log indexes and item versions after the reset.
     pub offset: u64,
 }
 
@@ -60,12 +58,13 @@ impl Anew {
         in_range(&[self.since.0, self.since.1, self.offset])
     }
 
-    /// The group's items from before have this version, if theirs is lower.
+    /// Returns the version to which all items from before the reset are raised.
     pub fn version(&self) -> Version {
         Version(self.since.0 + self.offset)
     }
 
-    /// For a group that cannot go on with those who promised to take part; none for others.
+    /// Plans the reset of a group. Returns `None` if the group is still available with the
+    /// surviving members.
     fn judge(
         group: Partition,
         owners: &[NodeId],
@@ -80,7 +79,7 @@ impl Anew {
             true => holders.iter().min_by_key(most),
             false => holders.iter().max_by_key(most),
         };
-        // Without any copy that is left, the group begins with nothing.
+        // If no replica survives, the group restarts empty.
         let mut owners = owners.iter();
         let heir = owners.find_map(|owner| promises.keys().find(|member| member.node == *owner));
         let founder = best.map(|(member, _)| *member).or(heir);
@@ -96,8 +95,8 @@ impl Anew {
 }
 
 impl Founded {
-    /// The founding that follows on this one when only these members are left; none if all groups can
-    /// go on with them.
+    /// Returns the next bootstrap decision for the surviving members, or `None` if no group needs a
+    /// reset.
     pub(super) fn renewed(
         &self,
         means: &Means,
@@ -106,7 +105,8 @@ impl Founded {
     ) -> Option<Founded> {
         let owners = owners.iter();
         let begun = owners.filter_map(|(group, owners)| Anew::judge(*group, owners, promises));
-        // Another copy that is yet to come may have what none of these has.
+        // In a cloned cluster, do not restart a group empty, because a node that has yet to join
+        // may hold its data.
         let is_known = |group: Partition| self.anew.iter().any(|anew| anew.group == group);
         let begun = begun.filter(|anew| {
             let is_held = !holders(anew.group, promises).is_empty();
@@ -142,19 +142,19 @@ impl Founded {
     }
 }
 
-/// What this node has of a group that was founded anew, until its store knows that.
+/// A group reset that has been decided but not yet persisted on this node.
 #[derive(Debug)]
 pub(super) struct Renewal {
     saved: Saved,
     anew: Anew,
-    /// Whether the store has applied the whole log.
+    /// True once the store has applied the whole old log.
     is_applied: bool,
-    /// When the store is asked for the next step; none while it works.
+    /// When to submit the next store commit, or `None` while one is in flight.
     due_ms: Option<u64>,
 }
 
 impl Renewal {
-    /// What the node has afterwards.
+    /// Returns this node's stored state of the group after the reset.
     fn renewed(&self, me: Member) -> Saved {
         let Renewal { saved, anew, .. } = self;
         if anew.founder != me {
@@ -181,7 +181,8 @@ impl Renewal {
         }
     }
 
-    /// The next change of the store.
+    /// Builds the next store commit: first one that applies the remaining log, then one that
+    /// installs the new state.
     fn commit(&self, me: Member) -> Commit {
         let mut commit = Work::new(self.saved.group).commit;
         commit.may_wait = false;
@@ -192,7 +193,7 @@ impl Renewal {
         }
         let renewed = self.renewed(me);
         let state = State {
-            // Who lets go of the group forgets its answers.
+            // A discarded replica also expires all its deduplication records.
             forgotten_us: match renewed.lack {
                 Some(_) => u64::MAX,
                 None => renewed.forgotten_us,
@@ -200,7 +201,7 @@ impl Renewal {
             members: renewed.members,
             offset: renewed.offset,
             applied: renewed.applied,
-            // Some changes may be lost, so readers begin with a list again.
+            // Changes may have been lost, so change feed readers must start over with a full scan.
             followed: renewed.followed,
             ended: renewed.ended,
             adopted: renewed.adopted,
@@ -215,8 +216,8 @@ impl Renewal {
     }
 }
 
-/// Takes out of these groups those that were founded anew since the store wrote them, and those that
-/// are copies of another cluster's and have to be.
+/// Removes and returns the stored groups that predate a reset, and the cloned groups that still
+/// need one.
 pub(super) fn take_old(
     me: Member,
     founded: Option<&Founded>,
@@ -231,7 +232,7 @@ pub(super) fn take_old(
         kept.get(&anew.group).filter(is_old)?;
         let saved = kept.remove(&anew.group)?;
         let renewal = Renewal {
-            // Who lets go of a group needs nothing of its log.
+            // A replica that is being discarded need not apply its log.
             is_applied: saved.tail.is_empty() || anew.founder != me,
             saved,
             anew: anew.clone(),
@@ -252,7 +253,8 @@ pub(super) fn take_old(
 }
 
 impl Groups {
-    /// These nodes are gone for good: has the others found anew what cannot go on without them.
+    /// Starts a forced reconfiguration without the permanently lost nodes, or cancels it for
+    /// `None`.
     pub(super) fn on_recover(&mut self, lost: Option<Vec<NodeId>>) {
         let now_ms = self.shell.now_ms();
         if lost.is_some() {
@@ -263,11 +265,11 @@ impl Groups {
         self.begin_founding();
     }
 
-    /// If this node has a copy of another cluster's disk, its groups begin anew with the other copies. The
-    /// first seed sees to that, whenever nodes have come.
+    /// Stops the groups if this node's disk was cloned from another cluster. The first seed then
+    /// starts a forced reconfiguration, and repeats it whenever nodes join.
     pub(super) fn take_copies(&mut self, is_first: bool) {
         if self.founding.set_apart() {
-            // They say nothing until then.
+            // Cloned groups must send no messages until they are reset.
             self.groups.clear();
             self.resting.clear();
             self.shell.begin_again();
@@ -280,8 +282,8 @@ impl Groups {
         }
     }
 
-    /// The partitions that were founded anew since [`Event::Recover`](super::Event::Recover); none
-    /// while that is under way.
+    /// Returns the partitions that were reset since [`Event::Recover`](super::Event::Recover), or
+    /// `None` while the recovery is in progress.
     pub fn recovered(&self) -> Option<Vec<Partition>> {
         if self.founding.is_recovering() || self.is_renewing() {
             return None;
@@ -292,13 +294,12 @@ impl Groups {
         Some(new.map(|anew| anew.group).collect())
     }
 
-    /// Whether groups are just being founded anew here.
+    /// Returns true while this node is reloading its groups or persisting resets.
     pub(super) fn is_renewing(&self) -> bool {
         self.reading_ms.is_some() || !self.renewing.is_empty()
     }
 
-    /// Another founding follows on the one that the groups know: they begin again with what the store
-    /// has.
+    /// Stops all groups and reloads them from the store, after a new bootstrap decision.
     pub(super) fn read_again(&mut self) {
         self.groups.clear();
         self.resting.clear();
@@ -307,7 +308,7 @@ impl Groups {
         self.shell.store(StrictRequest::Kept, Job::Kept);
     }
 
-    /// The store says what it has.
+    /// Restarts the groups from the state that the store has reloaded.
     pub(super) fn on_kept(&mut self, reply: Result<StrictReply, String>) {
         let kept = match reply {
             Ok(StrictReply::Kept(kept)) => kept,
@@ -338,7 +339,7 @@ impl Groups {
         self.renew();
     }
 
-    /// Has the store found groups anew, as far as that is due.
+    /// Submits the store commits of pending resets, and retries a failed reload, when due.
     pub(super) fn renew(&mut self) {
         let now_ms = self.shell.now_ms();
         if self.reading_ms.is_some_and(|due_ms| due_ms <= now_ms) {
@@ -353,7 +354,7 @@ impl Groups {
         }
     }
 
-    /// The store took a step of that, or could not.
+    /// Handles the completion or failure of a reset's store commit.
     pub(super) fn on_renewed(&mut self, group: Partition, reply: Result<StrictReply, String>) {
         let Some(renewal) = self.renewing.get_mut(&group) else {
             return;
@@ -378,7 +379,8 @@ impl Groups {
         }
         self.shell.compare_members = true;
         if self.renewing.is_empty() {
-            // Whoever asked for this wants to know whether it was enough.
+            // Run another round right away, so that the initiator learns whether the recovery is
+            // complete.
             self.founding.on_rumour(now_ms);
         }
     }

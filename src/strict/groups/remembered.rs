@@ -1,11 +1,11 @@
-//! How much a node's groups remember of requests, and what they forget early when that is too much.
+//! Expiry and size limit of the deduplication tables.
 //!
-//! Answers are kept for ten minutes. Many operations with long answers would fill the disk in that
-//! time, so a node that has too many sees to it that its groups forget the oldest ones. A request
-//! whose answer may be gone is refused from then on instead of being carried out again.
+//! Deduplication records are retained for ten minutes. Many operations with large results could
+//! fill the disk in that time, so a node over its limit has its groups expire the oldest records
+//! early. A request whose record may have expired is rejected rather than executed again.
 //!
-//! A group that is written to forgets with its writes. For any other one its leader sees to it, or its
-//! last answers would stay for ever, and go with each copy.
+//! An active group expires records as part of its writes. In an idle group the leader does so on a
+//! timer; otherwise the last records would remain indefinitely and be part of every snapshot.
 
 use std::collections::BTreeMap;
 
@@ -17,24 +17,24 @@ use super::serving::FORGET_EVERY_US;
 use super::shell::Shell;
 use super::{Call, Groups};
 
-/// How many bytes of answers a node keeps. Its store deletes forgotten ones little by little, and
-/// may have twice as much: 1 GiB. What was there when the node started is not counted; it is
-/// forgotten when it is overdue and its group has a leader.
+/// The size limit of a node's deduplication records. The store deletes expired ones gradually and
+/// may hold twice as much, 1 GiB. Records from before startup are not counted; they expire once
+/// overdue, when their group has a leader.
 pub(super) const MAX_BYTES: usize = 512 << 20;
-/// What an answer takes beside its value, in bytes.
+/// The size of a deduplication record excluding its value, in bytes.
 const OVERHEAD_BYTES: usize = 96;
-/// Answers are counted together whose requests were first sent in the same part of time, in
-/// microseconds. A group has some 130 parts at most.
+/// The width of the time buckets in which records are counted, in microseconds. A group has at most
+/// about 130 buckets.
 const PART_US: u64 = 5_000_000;
-/// Answers to younger requests are kept whatever their size, in microseconds: a request that was
-/// sent just now must not seem old to a leader whose clock is ahead.
+/// Records younger than this many microseconds are retained regardless of size, so that a leader
+/// with a fast clock does not reject a fresh request as too old.
 const YOUNG_US: u64 = 10_000_000;
-/// A write leaves its group no answers that are older than this, in microseconds.
+/// The maximum age of a group's deduplication records right after a write, in microseconds.
 const OLDEST_US: u64 = REMEMBERED_US + 2 * FORGET_EVERY_US;
-/// How often a node looks, in milliseconds.
+/// How often a node checks its deduplication tables, in milliseconds.
 const LOOK_EVERY_MS: u64 = 1_000;
 
-/// How many bytes of answers a group has: for each part of time, and in all.
+/// The size of a group's deduplication records, per time bucket and in total.
 #[derive(Debug, Default)]
 pub(super) struct Remembered {
     parts: BTreeMap<u64, usize>,
@@ -42,17 +42,17 @@ pub(super) struct Remembered {
 }
 
 impl Remembered {
-    /// For a member that starts. It does not know which answers its store has, but how young they can
-    /// be: a later write would have had the group forget more.
+    /// Creates the accounting at startup. The stored records are unknown, but the horizon bounds
+    /// their timestamps, because a later write would have advanced it.
     pub fn since(forgotten_us: u64) -> Self {
         let youngest_us = forgotten_us.checked_add(OLDEST_US);
         let youngest_us = youngest_us.filter(|_| forgotten_us != 0);
         Remembered { parts: youngest_us.iter().map(|us| (us / PART_US, 0)).collect(), bytes: 0 }
     }
 
-    /// Before which time answers should go, if some have stayed longer than a write would let them.
-    /// That is no later than the answers may be, see [`Self::since`], however far ahead the clock is:
-    /// requests that were first sent before it are refused.
+    /// Returns a new deduplication horizon if some records are overdue, or else `None`. Requests
+    /// older than the horizon are rejected, so it never passes the newest possible record (see
+    /// [`Self::from_horizon`]), even if the clock is far ahead.
     fn overdue(&self, time_us: u64) -> Option<u64> {
         let older = |age_us| self.parts.range(..time_us.saturating_sub(age_us) / PART_US);
         older(OLDEST_US).next()?;
@@ -60,7 +60,7 @@ impl Remembered {
         Some((last + 1) * PART_US)
     }
 
-    /// The group remembers one more answer.
+    /// Accounts for a new deduplication record.
     pub fn add(&mut self, answer: &Answer) {
         let value = match &answer.verdict {
             Verdict::Operated { value, .. } => value.len(),
@@ -72,7 +72,7 @@ impl Remembered {
         self.bytes += bytes;
     }
 
-    /// The group forgot its answers to what was first sent before this time.
+    /// Removes the buckets of requests first sent before this time.
     pub fn forget(&mut self, before_us: u64) {
         let rest = self.parts.split_off(&(before_us / PART_US));
         let gone = std::mem::replace(&mut self.parts, rest);
@@ -81,7 +81,8 @@ impl Remembered {
 }
 
 impl Groups {
-    /// Sees to it that the oldest answers go, if they are overdue or there are too many.
+    /// Expires the oldest deduplication records if they are overdue or exceed the node's size
+    /// limit.
     pub(super) fn bound_answers(&mut self) {
         let now_ms = self.shell.now_ms();
         if now_ms < self.look_at_answers_ms {
@@ -119,18 +120,18 @@ impl Groups {
 }
 
 impl Group {
-    /// Has the group forget what was first sent before this time.
+    /// Asks the group's leader to expire the records of requests first sent before this time.
     fn forget_early(&mut self, shell: &mut Shell, before_us: u64) {
         match self.raft.leader() {
             _ if self.leads => self.forget_before(shell, before_us),
             Some(leader) => shell.call(leader.node, self.id, Call::Forget { before_us }),
-            // Whoever leads next sees to it, or asks for it.
+            // Without a leader, the expiry is left to a later check.
             None => {}
         }
     }
 
-    /// Logs that the group forgets what was first sent before this time, if it leads. Answers to
-    /// what was sent just now stay.
+    /// Proposes to expire the records of requests first sent before this time, if this member is
+    /// the leader. Records younger than [`MIN_RETENTION_US`] are retained.
     pub fn forget_before(&mut self, shell: &mut Shell, before_us: u64) {
         let before_us = before_us.min(shell.time_us.saturating_sub(YOUNG_US));
         if self.leads && before_us > self.forgetting_us {
@@ -151,7 +152,8 @@ mod tests {
         let remembered = Remembered::since(forgotten_us);
         assert_eq!(remembered.overdue(youngest_us + REMEMBERED_US), None);
         assert_eq!(remembered.overdue(u64::MAX), Some(youngest_us + PART_US));
-        // A group that was never written to, and one that the member has left.
+        // These horizons belong to a group that was never written to and a group that the member
+        // has left.
         for forgotten_us in [0, u64::MAX] {
             assert_eq!(Remembered::since(forgotten_us).overdue(u64::MAX), None);
         }

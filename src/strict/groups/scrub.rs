@@ -1,10 +1,10 @@
-//! Finds rows that cannot be read before a client asks for them.
+//! Background scrub: finds corrupt rows before a client reads them.
 //!
-//! Without this, a row that no client reads could rot on one disk after the other until no copy is
-//! left. Each node reads through all of its strict rows, slowly and over and over, and hands what is
-//! damaged to [`mending`](super::mending).
+//! Otherwise a row that is never read could become corrupt on one replica after another until it is
+//! lost. Each node slowly and repeatedly reads all its strict rows, and passes corrupt ones to
+//! [`row_repair`](super::row_repair).
 //!
-//! Promises: a sound group is not woken, so a cluster at rest still sends nothing.
+//! Guarantees: a healthy group is not woken, so an idle cluster still sends no messages.
 
 use std::ops::Bound;
 
@@ -13,21 +13,21 @@ use super::super::storage::{StrictReply, StrictRequest};
 use super::Groups;
 use super::shell::Job;
 
-/// The pause between two looks, in milliseconds. The store reads up to a thousand rows for each,
-/// so a million are read in under an hour, at a cost that no client notices.
+/// The interval between scrub batches, in milliseconds. A batch has up to a thousand rows, so a
+/// million rows take under an hour, with no noticeable effect on clients.
 const PAUSE_MS: u64 = 2_000;
 
-/// How far a node has come.
+/// The position and timer of a node's background scrub.
 #[derive(Debug, Default)]
 pub(super) struct Scrub {
-    /// The group that was looked at last, and the key after which it has more rows.
+    /// The group scrubbed last, and the key after which it has more rows.
     last: Option<(Partition, Option<ItemKey>)>,
-    /// When the next look is due, also if the last one is never answered.
+    /// When the next batch is due, even if the store never replies to the previous one.
     due_ms: u64,
 }
 
 impl Groups {
-    /// Has the store look at the next rows, if it is time.
+    /// Starts the next scrub batch if it is due.
     pub(super) fn scrub(&mut self) {
         let now_ms = self.shell.now_ms();
         if now_ms < self.scrub.due_ms {
@@ -50,7 +50,7 @@ impl Groups {
         }
     }
 
-    /// The first group of this node after that one.
+    /// Returns this node's first group after the bound, or `None` if there is none.
     fn group_after(&self, last: Bound<Partition>) -> Option<Partition> {
         let range = (last, Bound::Unbounded);
         let running = self.groups.range(range).map(|(group, _)| *group).next();
@@ -58,7 +58,8 @@ impl Groups {
         running.into_iter().chain(resting).min()
     }
 
-    /// The store has looked at some rows of a group. If it could not, the next group follows.
+    /// Starts repairs for the corrupt rows in a scrub batch. If the read failed, the scrub moves to
+    /// the next group.
     pub(super) fn on_scrubbed(&mut self, group: Partition, reply: Result<StrictReply, String>) {
         let Ok(StrictReply::Damaged { keys, reached }) = reply else {
             return;

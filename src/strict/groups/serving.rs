@@ -1,9 +1,9 @@
-//! What a member does with the requests of clients.
+//! Handling of client requests on a group member.
 //!
-//! A write needs the item and what is remembered under its name. Both are read from the store,
-//! without any lock. When they are there, the leader looks at the writes under way, decides and
-//! proposes the outcome in one step, so nothing can come between. A read gets the committed state,
-//! while a round of confirmations is under way.
+//! For a write, the leader reads the item and the deduplication record from the store, without
+//! locking. It then merges in the in-flight writes, evaluates the request and proposes the result
+//! in a single step, so no other write can intervene. A read fetches the committed state
+//! concurrently with its ReadIndex round.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,22 +23,22 @@ use super::shell::{Asker, Job, Served, Shell};
 use super::waits::{Ready, Round};
 use super::{Call, Reply};
 
-/// How often a group that is written to forgets old answers, in microseconds: rarely enough that
-/// the entries cost nothing, often enough that each has few answers to remove.
+/// How often a group with write traffic expires old deduplication records, in microseconds. Rare
+/// enough that the entries are negligible, and frequent enough that each removes few records.
 pub(super) const FORGET_EVERY_US: u64 = 60 * 1_000_000;
 
-/// With how many requests a leader goes on at a time that had too much under way.
+/// How many parked requests a leader resumes at a time as backpressure eases.
 const GO_ON_WITH: usize = 32;
 
 impl Group {
-    /// Takes a request, and carries out what comes of it.
+    /// Handles a request, and executes the resulting Raft actions.
     pub fn serve(&mut self, shell: &mut Shell, served: Served) {
         self.used_ms = shell.now_ms();
         self.take(shell, served);
         self.carry_out(shell);
     }
 
-    /// Takes a request. What comes of it is in the deeds.
+    /// Dispatches a request by its kind. The caller must execute the resulting Raft actions.
     pub(super) fn take(&mut self, shell: &mut Shell, served: Served) {
         if !self.leads || !self.raft.serves() {
             return self.send_on(shell, served);
@@ -74,7 +74,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// This member does not lead: says who does, or keeps the request until somebody does.
+    /// Redirects a request to the leader, or parks it until a leader can serve it.
     fn send_on(&mut self, shell: &mut Shell, served: Served) {
         let leader = self.raft.leader().map(|leader| leader.node);
         match leader {
@@ -83,7 +83,7 @@ impl Group {
                 let reply = Reply::Elsewhere { leader, may_be_done: false };
                 return shell.reply(served.asker, reply);
             }
-            // One request is enough to have a leader elected.
+            // The first parked request has already triggered an election.
             _ if !self.parked.is_empty() => {}
             Some(node) => self.raft.suspect(shell.now_ms(), node, &mut self.deeds),
             None => self.elect(shell),
@@ -96,13 +96,15 @@ impl Group {
         self.parked.push(served);
     }
 
-    /// Takes back a request that waits for a leader. None if it is in hand.
+    /// Removes a parked request. Returns `None` if the request is not parked, for example because
+    /// it is being processed.
     pub fn unpark(&mut self, asker: Asker) -> Option<Served> {
         let place = self.parked.iter().position(|served| served.asker == asker)?;
         Some(self.parked.swap_remove(place))
     }
 
-    /// There is no leader: has the preferred member stand for election, or does so itself.
+    /// Asks the preferred leader to campaign, or campaigns locally if that is this node or it is
+    /// down.
     pub(super) fn elect(&mut self, shell: &mut Shell) {
         let first: Option<NodeId> = self.raft.members().voters.first().map(|first| first.node);
         match first.filter(|first| *first != shell.me.node && !shell.down.contains(first)) {
@@ -111,19 +113,19 @@ impl Group {
         }
     }
 
-    /// Goes on with the requests that waited for a leader.
+    /// Dispatches all requests that were waiting for a leader.
     pub fn serve_parked(&mut self, shell: &mut Shell) {
         for served in std::mem::take(&mut self.parked) {
             self.take(shell, served);
         }
     }
 
-    /// Something was committed or applied, so a leader that had too much under way can take more.
+    /// Resumes requests parked by backpressure, after entries were committed or applied.
     pub fn go_on(&mut self, shell: &mut Shell) {
         if !self.leads || self.parked.is_empty() || self.overlay.is_full() {
             return;
         }
-        // Some at a time, since each has to be read for again.
+        // Resume in batches, because each request needs another store read.
         let is_idle = self.proposed <= self.committed;
         let how_many = if is_idle { usize::MAX } else { GO_ON_WITH };
         let rest = self.parked.split_off(how_many.min(self.parked.len()));
@@ -132,7 +134,7 @@ impl Group {
         }
     }
 
-    /// Refuses the requests that waited for a leader in vain.
+    /// Rejects the parked requests whose deadline has passed.
     pub fn give_up(&mut self, shell: &mut Shell) {
         let now_ms = shell.now_ms();
         for served in self.parked.extract_if(.., |served| served.deadline_ms <= now_ms) {
@@ -154,7 +156,7 @@ impl Group {
         self.overlay.begin_read(number);
     }
 
-    /// Answers a read with the committed item, when it is sure that there is no newer leader.
+    /// Completes a read of the committed item, handling write intents and expiry first.
     fn show(
         &mut self,
         shell: &mut Shell,
@@ -169,14 +171,15 @@ impl Group {
             return self.decide(shell, Matter::alone(served, item), None);
         }
         let at = match served.request.ask {
-            // Only pictures ask for it.
+            // Only read-only transactions need the group version.
             Ask::Get => Version(0),
             _ => self.overlay.version(self.committed),
         };
         self.show_now(shell, served, round, (item, at));
     }
 
-    /// Answers a read with this item, which was there when the group had that version.
+    /// Queues the response to a read until leadership is confirmed. The item was current at
+    /// `group_version`.
     pub(super) fn show_now(
         &mut self,
         shell: &mut Shell,
@@ -213,7 +216,7 @@ impl Group {
         self.show_after(shell, round, ready);
     }
 
-    /// The store read an item for a client's read.
+    /// Handles the store's reply for a client read.
     pub fn on_got(
         &mut self,
         shell: &mut Shell,
@@ -234,7 +237,7 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// The store read what a decision needs.
+    /// Evaluates a write once the store has returned its item and deduplication record.
     pub fn on_read(
         &mut self,
         shell: &mut Shell,
@@ -257,7 +260,8 @@ impl Group {
         self.carry_out(shell);
     }
 
-    /// Decides on a request. `ran` is what the table's data type made of it, if it has worked.
+    /// Evaluates a request, and releases its store read unless it must wait for a module.
+    /// `module_run` is the module's result, if available.
     pub(super) fn decide(&mut self, shell: &mut Shell, matter: Matter, ran: Option<&Ran>) {
         let read = matter.read;
         if !self.goes_on(shell, matter, ran) {
@@ -265,7 +269,8 @@ impl Group {
         }
     }
 
-    /// Does the same, and says whether the table's data type has to work first.
+    /// Evaluates a request and acts on the result. Returns true if the request is now waiting for
+    /// the table's module.
     fn goes_on(&mut self, shell: &mut Shell, mut matter: Matter, ran: Option<&Ran>) -> bool {
         if self.is_too_late(&matter.served) {
             refuse(shell, &matter.served, Refusal::TableGone);
@@ -328,12 +333,13 @@ impl Group {
                 },
             }
         }
-        // There is too much under way.
+        // A proposal was rejected because of backpressure.
         self.park(shell, matter.served);
         false
     }
 
-    /// What the group remembers of a request, and the entry that says so if the store may not have it.
+    /// Returns the request's deduplication record, if any, with its log index if it comes from the
+    /// overlay and 0 otherwise.
     fn first_answer<'a>(
         &'a self,
         shell: &Shell,
@@ -351,8 +357,8 @@ impl Group {
         (index, answer.filter(|it| !is_anew && !is_forgotten(it)))
     }
 
-    /// Answers with what was found, when all that was looked at is committed and this member has
-    /// turned out to be the leader still.
+    /// Queues a response without a log entry. It is sent once `observed_index` is committed and
+    /// ReadIndex has confirmed leadership.
     pub(super) fn tell(
         &mut self,
         shell: &mut Shell,
@@ -364,7 +370,8 @@ impl Group {
         if broken(Variant::RefusalUnconfirmed) {
             round = 0;
         }
-        // Only entries of this leader raise the mark before they are committed.
+        // This rejection may depend on an uncommitted deduplication horizon, which only this leader
+        // can have proposed.
         let index = match response {
             Response::Refused(Refusal::OutcomeForgotten) => self.proposed,
             _ => looked_at,
@@ -375,8 +382,8 @@ impl Group {
         give(shell, given);
     }
 
-    /// Logs the outcome of a request, and answers when that is committed. Returns false if there is
-    /// too much under way.
+    /// Proposes a request's write, and queues the response until it is committed. Returns false
+    /// under backpressure.
     fn log(
         &mut self,
         shell: &mut Shell,
@@ -405,16 +412,17 @@ impl Group {
         true
     }
 
-    /// Whether the item's time is over.
+    /// Returns true if the item exists and its TTL has expired.
     pub(super) fn is_over(&self, shell: &Shell, item: Option<&Item>) -> bool {
         item.is_some_and(|item| {
             let is_over = (self.steady).is_over(item, shell.now_ms(), shell.time_us);
-            // No item ends while a transaction has it.
+            // An item with a write intent does not expire.
             is_over && !is_claimed(item)
         })
     }
 
-    /// Proposes a command with these writes.
+    /// Proposes a command, and adds its writes to the overlay. Returns its index, or `None` under
+    /// backpressure.
     pub(super) fn propose_all(
         &mut self,
         shell: &Shell,
@@ -439,8 +447,8 @@ impl Group {
         Some(index)
     }
 
-    /// Has versions go on above this one, and from the present time at least: so that is seldom needed
-    /// twice. Returns false if there is too much under way.
+    /// Proposes to raise the group's versions past `above`, and at least to the current time, so
+    /// that another bump is rarely needed. Returns false under backpressure.
     fn raise(&mut self, shell: &Shell, above: Version) -> bool {
         let reached = shell.time_us.max(above.0);
         let offset = reached.saturating_sub(self.raft.next_index());
@@ -454,16 +462,17 @@ impl Group {
         true
     }
 
-    /// Has the group forget answers that nobody asks for any more, from time to time.
+    /// Proposes to expire deduplication records past their retention, at most once per
+    /// [`DEDUP_EXPIRY_INTERVAL_US`].
     pub(super) fn forget_old(&mut self, shell: &Shell) {
-        // The clocks of leaders differ a little, and none may forget too early by another's.
+        // Add a margin for clock skew, so that no record expires early by another leader's clock.
         let before_us = (shell.time_us).saturating_sub(REMEMBERED_US + FORGET_EVERY_US);
         if before_us >= self.forgetting_us.saturating_add(FORGET_EVERY_US) {
             self.forget(shell.now_ms(), before_us);
         }
     }
 
-    /// Logs that the group forgets its answers to what was first sent before this time.
+    /// Proposes to expire the deduplication records of requests first sent before this time.
     pub(super) fn forget(&mut self, now_ms: u64, before_us: u64) {
         let command = Command::Forget { before_us };
         let proposed = self.raft.propose(now_ms, command, &mut self.deeds);
@@ -474,7 +483,7 @@ impl Group {
     }
 }
 
-/// A new name. It begins with the time, so that stores append it.
+/// Generates a request id. It starts with a timestamp, so that stores insert it in append order.
 pub(super) fn drawn(shell: &mut Shell) -> Name {
     let time = u128::from(shell.time_us) << 64;
     Name((time | u128::from((shell.dice)())).to_be_bytes())

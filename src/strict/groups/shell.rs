@@ -1,4 +1,5 @@
-//! What all groups of a node share: its clock and dice, its store, and the way to other nodes.
+//! The state shared by all Raft groups of a node: clocks, random numbers, store jobs and outgoing
+//! messages.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
@@ -27,33 +28,33 @@ use super::polls::{Polls, Terms};
 use super::waits::Round;
 use super::{Ask, Call, Effect, Message, Reply, founding};
 
-/// How many questions of other nodes this node remembers, in case the network repeats them.
-/// Repetitions come within milliseconds, and this covers at least a second.
+/// How many forwarded requests a node remembers to detect network duplicates. Duplicates arrive
+/// within milliseconds, and this covers at least a second.
 const MAX_TAKEN: usize = 65_536;
-/// How many bytes of other nodes' requests this node has in hand at most, while its store reads for
-/// them or they wait for a leader. It refuses more at once, but takes a single one of any size.
+/// The size limit of the forwarded requests that are waiting for the store or a leader. Further
+/// requests are rejected immediately, but a single request may have any size.
 const MAX_SERVED_BYTES: usize = 256 << 20;
-/// What a request counts for beside its value and key, in bytes: it has some buffers and mostly an
-/// answer. This bounds the number of requests in hand to 8,192, as in other tables.
+/// The size charged per request in addition to its key and value, for buffers and the response.
+/// Limits the pending requests to 8,192, as for eventual tables.
 const OVERHEAD_BYTES: usize = 32 << 10;
-/// How often the shell reports that the store fails, in milliseconds: all groups notice it at once,
-/// again and again.
+/// The minimum interval between log lines about store failures, in milliseconds. All groups hit the
+/// same failure repeatedly.
 const REPORT_EVERY_MS: u64 = 10_000;
 
-/// How much room a request takes in memory.
+/// Returns the estimated memory use of a request, in bytes.
 pub(super) fn size_bytes(request: &Request) -> usize {
     let value = match &request.ask {
         request::Ask::Put { value, .. } | request::Ask::Edit(value) => value.len(),
         request::Ask::Operate { operation, .. } => operation.len(),
         request::Ask::Restore { item, .. } => item.value.len(),
-        // Their answers are as long.
+        // Range reads are charged for the maximum size of their response.
         request::Ask::List(listing) => listing.max_bytes as usize,
         request::Ask::Chore(chore) => chore.size_bytes(),
         request::Ask::Follow(following) | request::Ask::History(_, following) => {
             following.max_bytes as usize
         }
         request::Ask::Step(step) => step.value_bytes(),
-        // Its parts are counted when their leaders are asked.
+        // The parts of a transaction are charged when they are sent to their leaders.
         request::Ask::Transact(_)
         | request::Ask::Get
         | request::Ask::GetStale
@@ -64,7 +65,7 @@ pub(super) fn size_bytes(request: &Request) -> usize {
     OVERHEAD_BYTES + value + request.key.as_bytes().len()
 }
 
-/// Room that a request of another node takes, until it is dropped.
+/// Reserves memory for a forwarded request, and releases it when dropped.
 #[derive(Debug)]
 pub(super) struct Room {
     taken: Arc<AtomicUsize>,
@@ -77,127 +78,128 @@ impl Drop for Room {
     }
 }
 
-/// Who asked something of a group: a node, and the number that it gave the question. This node asks
-/// itself in the same way.
+/// The reply address of a request: the sending node, which may be this one, and its RPC id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Asker {
     pub node: NodeId,
     pub question: u64,
 }
 
-/// A request that a group has in hand.
+/// A request that a group member is processing.
 #[derive(Debug)]
 pub(super) struct Served {
     pub asker: Asker,
     pub request: Arc<Request>,
-    /// When its client gives up, by this node's steady clock.
+    /// The client's deadline, on this node's monotonic clock.
     pub deadline_ms: u64,
-    /// None for this node's own questions, whose room is counted with their clients' requests.
+    /// `None` for local requests, whose memory the request router accounts for.
     pub _room: Option<Room>,
 }
 
-/// What a reply of the store is for.
+/// An outstanding store request, module call or internal request, with the state needed to handle
+/// its result.
 #[derive(Debug)]
 pub(super) enum Job {
-    /// Letters that may go when the note about the founding is on disk.
+    /// Writes the bootstrap record. The messages are sent once it is durable.
     Note(founding::Letters),
     Commit(Partition, Box<Work>),
-    /// A leader reads an item for a client, in a reign of its own that must not end meanwhile.
+    /// Reads an item for a client. The result is valid only if the leadership epoch has not
+    /// changed.
     Get {
         reign: u64,
-        /// None if a node can say for all groups that they have no newer leader.
+        /// The ReadIndex round to wait for, or `None` if the read uses batched ReadIndex.
         round: Option<Round>,
         served: Served,
     },
-    /// A leader reads a list in the same way. It knows before that these transactions are committed.
+    /// Reads a range for a client. `committed_txns` were known to be committed before the read.
     List {
         reign: u64,
         round: Round,
         served: Served,
         committed: BTreeSet<Name>,
     },
-    /// A leader reads a page of its outbox.
+    /// Reads a page of the leader's outbox.
     Letters {
         group: Partition,
         reign: u64,
     },
-    /// A leader reads which items changed, or their history.
+    /// Reads a batch of the change feed or of a table's history.
     Follow {
         reign: u64,
         served: Served,
     },
-    /// A leader reads what it needs to decide on a write.
+    /// Reads the item and deduplication record needed to evaluate a write.
     Judge {
         reign: u64,
         served: Served,
     },
-    /// A leader reads an item of a transaction, by its place.
+    /// Reads the item at this position of a single-group transaction.
     Part {
         group: Partition,
         transaction: u64,
         place: usize,
     },
-    /// A member reads what it has, for a client who does not mind its age.
+    /// Reads an item from the local replica for a client that accepts stale data.
     Stale(Served),
     Entries {
         group: Partition,
         from: Index,
     },
-    /// A leader reads what is left of a deleted table, perhaps for the node that deletes it.
+    /// Reads the next items of a dropped table. `pending` is the drop request, if one is waiting.
     Drop {
         group: Partition,
         reign: u64,
         table: TableId,
         served: Option<Served>,
     },
-    /// The store deletes what belongs to nobody any more.
+    /// Deletes expired deduplication records, and change records of dropped tables.
     Clean,
-    /// The node looks for items that have ended.
+    /// Queries the store for expired items.
     Ends,
-    /// The node looks for damage in rows that no client has asked for.
+    /// Checks a batch of rows for corruption in the background.
     Scrub(Partition),
-    /// A leader reads a page for the audit, under this number.
+    /// Reads the leader's page for the replica audit with this id.
     Audit(Partition, u64),
-    /// A data type carries out an operation on an item of this version.
+    /// Runs an operation in a data type module, on the item at `base_version`.
     Run {
         reign: u64,
         on: Option<Version>,
         matter: Box<Matter>,
     },
-    /// A member lists items that have to go, in this step of its copy.
+    /// Lists the old items to delete, for the snapshot step with this id.
     Keys(Partition, u64),
-    /// A member reads a page for another one, which gave it this number.
+    /// Reads a snapshot or audit page that another member has requested.
     Page {
         group: Partition,
         to: NodeId,
         number: u64,
     },
-    /// A member looks for rows that it cannot read, or has written one anew, in this step of that.
+    /// Scans for corrupt rows, for the row repair step with this id.
     Damaged(Partition, u64),
     Mended(Partition, u64),
-    /// A member reads an item for another one that cannot.
+    /// Reads an item for a replica whose own row is corrupt.
     Row {
         group: Partition,
         key: ItemKey,
         to: Asker,
     },
-    /// This node joins a group.
+    /// Creates a group in the store so that this node can join it.
     Join(Partition),
-    /// The groups begin again with what the store has.
+    /// Reloads all groups from the store after a new bootstrap decision.
     Kept,
-    /// A group is founded anew.
+    /// Persists a step of a group's forced reconfiguration.
     Renew(Partition),
-    /// A group asked about a transaction.
+    /// A request from this group to another, about a transaction or an outbox delivery.
     Errand(Partition, Errand),
 }
 
-/// A commit that is under way, and what it means to the group.
+/// A store commit, with the ids needed to handle its completion.
 #[derive(Clone, Debug)]
 pub(super) struct Work {
     pub commit: Commit,
-    /// The number that the agreement gave to what is saved.
+    /// The write id to pass to Raft once the commit is durable.
     pub saved: Option<u64>,
-    /// The step of a copy that it is, if it has something copied.
+    /// The id of the snapshot step, if the commit contains a snapshot update.
     pub step: u64,
 }
 
@@ -206,54 +208,54 @@ pub(super) struct Shell {
     pub now: Now,
     /// The cluster's time, in microseconds since the Unix epoch.
     pub time_us: u64,
-    /// The id of the founding, 0 before it.
+    /// The id of the active bootstrap decision, or 0 before the bootstrap.
     pub founding: u64,
-    /// The groups that were founded anew, with the least version of their items.
+    /// The minimum item version of each group that was forcibly reconfigured.
     anew: BTreeMap<Partition, Version>,
-    /// How many partitions the cluster has; 0 until the node says so.
+    /// The number of partitions in the cluster, or 0 until the layout is known.
     pub partitions: u32,
-    /// What tables derive, by the newest that this node has heard.
+    /// The latest history and index definitions that this node has learned, by table.
     pub wished: BTreeMap<TableId, Arc<Derivation>>,
     pub dice: Box<dyn FnMut() -> u64 + Send>,
     pub effects: Vec<Effect>,
-    /// What goes to each node at the end of the step.
+    /// The message to send to each peer at the end of the step.
     post: Vec<(NodeId, Message)>,
     pub polls: Polls,
     pub terms: Terms,
     last_job: u64,
     pub jobs: Pending<u64, Job>,
-    /// Replies to this node's own questions.
+    /// Replies to requests that this node sent to its own members, by RPC id.
     pub replies: Vec<(u64, Reply)>,
-    /// When groups want to be called.
+    /// The timer deadlines of all groups, earliest first.
     pub deadlines: BTreeSet<(u64, Partition)>,
-    /// How this node finds items that have ended.
+    /// The background search for expired items.
     pub sweep: Sweep,
-    /// What is left of deleted tables.
+    /// The groups that still hold data of dropped tables.
     pub drops: Drops,
-    /// The nodes that seem to be down.
+    /// The nodes that the failure detector suspects.
     pub down: BTreeSet<NodeId>,
-    /// The groups whose items are being copied to this node.
+    /// The groups that hold one of this node's snapshot transfer slots.
     pub copying: BTreeSet<Partition>,
-    /// The groups that this node has let go of in this step.
+    /// The groups that this node has left and has yet to remove from memory.
     pub left: Vec<Partition>,
-    /// When one of the groups last committed a write.
+    /// When any local group last committed a write.
     pub written_ms: Option<u64>,
-    /// Whether the node is about to stop.
+    /// True if the node is shutting down.
     pub stops: bool,
-    /// Whether groups may have other members than the layout wants.
+    /// True if some group's membership may differ from the layout.
     pub compare_members: bool,
-    /// The last questions of other nodes that may change something.
+    /// The most recent forwarded writes, used to drop network duplicates.
     taken: BTreeSet<Asker>,
     taken_in_order: VecDeque<Asker>,
-    /// How many bytes of other nodes' requests are in hand.
+    /// The total size of the forwarded requests being processed.
     served: Arc<AtomicUsize>,
-    /// When the next failure of the store is reported.
+    /// The earliest time at which another store failure is logged.
     report_ms: u64,
-    /// What groups ask of others in this step.
+    /// The requests between groups queued in this step, as job id, request and timeout.
     pub errands: Vec<(u64, Arc<Request>, u64)>,
-    /// Answers to questions that are no client's.
+    /// The queued responses for local groups and transaction coordinators.
     pub told: Vec<(Origin, Response)>,
-    /// Committed transactions whose coordinators seem to be gone.
+    /// Committed transactions with unresolved intents, whose coordinators appear to have failed.
     pub unreleased: Vec<(Try, Decision)>,
 }
 
@@ -294,7 +296,7 @@ impl Shell {
         }
     }
 
-    /// This founding counts from now on.
+    /// Activates a bootstrap decision.
     pub fn know(&mut self, founded: Option<&Founded>) {
         self.founding = founded.map_or(0, |founded| founded.id);
         let anew = founded.into_iter().flat_map(|founded| &founded.anew);
@@ -302,12 +304,13 @@ impl Shell {
         self.compare_members = true;
     }
 
-    /// The least version that items of a group have: more than 0 if it was founded anew.
+    /// Returns the minimum version of a group's items, which is 0 unless it was forcibly
+    /// reconfigured.
     pub fn least_version(&self, group: Partition) -> Version {
         self.anew.get(&group).copied().unwrap_or(Version(0))
     }
 
-    /// All groups begin again: nothing counts that was under way for them.
+    /// Cancels all timers and jobs except bootstrap writes, before the groups are reloaded.
     pub fn begin_again(&mut self) {
         self.founding = 0;
         let others = self.jobs.iter();
@@ -327,27 +330,27 @@ impl Shell {
         self.now.monotonic_ms
     }
 
-    /// Has the store work, and returns the number of the job.
+    /// Submits a store request, and returns its job id.
     pub fn store(&mut self, request: StrictRequest, job: Job) -> u64 {
         let job = self.note(job);
         self.effects.push(Effect::Store { job, request });
         job
     }
 
-    /// Notes what a reply will be for, and returns its number.
+    /// Registers an outstanding job, and returns its id.
     pub fn note(&mut self, job: Job) -> u64 {
         self.last_job += 1;
         self.jobs.insert(self.last_job, job);
         self.last_job
     }
 
-    /// Asks the leader of an item about a transaction, and notes what the answer will be for.
+    /// Queues a request to another group's leader, and registers the job that handles the response.
     pub fn send(&mut self, errand: Job, request: Request, timeout_ms: u64) {
         let job = self.note(errand);
         self.errands.push((job, Arc::new(request), timeout_ms));
     }
 
-    /// The number of the last job that the store got.
+    /// Returns the id of the most recently registered job.
     pub fn last_job(&self) -> u64 {
         self.last_job
     }
@@ -369,22 +372,23 @@ impl Shell {
         self.letter(to).talk.push((group, talk));
     }
 
-    /// Asks a node to say something, so that this one learns of its life.
+    /// Asks a peer to reply, so that this node learns its store id.
     pub fn greet(&mut self, to: NodeId) {
         self.letter(to).greets = true;
     }
 
-    /// Answers such a question.
+    /// Ensures that a message, which carries this node's store id, goes to the peer in this step.
     pub fn greet_back(&mut self, to: NodeId) {
         self.letter(to);
     }
 
-    /// Answers a poll.
+    /// Acknowledges a peer's ReadIndex probe.
     pub fn answer_poll(&mut self, to: NodeId, number: u64) {
         self.letter(to).polls.answered = number;
     }
 
-    /// Whether a group may copy items now.
+    /// Acquires or keeps a snapshot transfer slot for the group. Returns false if all slots are
+    /// taken.
     pub fn begins_copy(&mut self, group: Partition) -> bool {
         let has_room = self.copying.len() < AT_ONCE || self.copying.contains(&group);
         if has_room {
@@ -399,7 +403,7 @@ impl Shell {
         }
     }
 
-    /// Takes room for another node's request, if there is some.
+    /// Reserves memory for a forwarded request. Returns `None` if the node is overloaded.
     pub fn room(&self, request: &Request) -> Option<Room> {
         let bytes = size_bytes(request);
         let before = self.served.load(Ordering::Relaxed);
@@ -415,7 +419,7 @@ impl Shell {
         self.letter(to).asks.push(ask);
     }
 
-    /// Tells a member to see to a group's leader.
+    /// Queues a control message for a group's member on node `to`.
     pub fn call(&mut self, to: NodeId, group: Partition, call: Call) {
         self.letter(to).calls.push((group, call));
     }
@@ -428,8 +432,8 @@ impl Shell {
         self.letter(to.node).replies.push((to.question, reply));
     }
 
-    /// Takes note of another node's question; false if the network has repeated it. Of two copies one
-    /// could be refused and the other carried out, and its client be told that nothing happened.
+    /// Records a forwarded request, and returns false if it is a network duplicate. Otherwise one
+    /// copy could be rejected and the other executed, while the client sees only the rejection.
     pub fn is_new(&mut self, asker: Asker) -> bool {
         if !self.taken.insert(asker) {
             return broken(Variant::AskedTwice);
@@ -447,13 +451,13 @@ impl Shell {
         self.reply(to, Reply::Told(response));
     }
 
-    /// Messages of this node to itself, which go no way.
+    /// Removes and returns the message that this node has addressed to itself, if any.
     pub fn own_post(&mut self) -> Option<Message> {
         let place = self.post.iter().position(|(node, _)| *node == self.me.node)?;
         Some(self.post.swap_remove(place).1)
     }
 
-    /// Asks the nodes for which reads have gathered.
+    /// Sends a ReadIndex probe to each peer for which reads are waiting.
     pub fn begin_polls(&mut self) {
         let mut polls = Vec::new();
         let now_ms = self.now_ms();
@@ -463,7 +467,7 @@ impl Shell {
         }
     }
 
-    /// Sends what the step has for other nodes.
+    /// Emits this step's outgoing messages, one per peer.
     pub fn flush(&mut self) {
         for (to, mut message) in self.post.drain(..) {
             message.polls.terms = self.terms.said();
@@ -474,7 +478,7 @@ impl Shell {
         }
     }
 
-    /// Reports a failure of the store, unless another one was reported just now.
+    /// Logs a store failure, at most once per [`STORE_ERROR_LOG_INTERVAL_MS`].
     pub fn report(&mut self, error: &str) {
         let now_ms = self.now_ms();
         if now_ms >= self.report_ms {
@@ -502,7 +506,7 @@ impl fmt::Debug for Shell {
 }
 
 impl StrictReply {
-    /// The item and the remembered answer that a read returned.
+    /// Extracts the item and the deduplication record from the reply to a read.
     pub(super) fn into_item(self) -> (Option<Item>, Option<Answer>) {
         match self {
             StrictReply::Item { item, answer } => (item, answer),

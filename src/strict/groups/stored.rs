@@ -1,4 +1,4 @@
-//! What becomes of the store's replies.
+//! Dispatches store replies to the code that requested them.
 
 use super::super::entry::Index;
 use super::super::id::{ItemKey, NodeId, Partition};
@@ -10,7 +10,7 @@ use super::shell::{Job, Served, Shell};
 use super::{Groups, Reply, mending};
 
 impl Job {
-    /// The group whose items were read for a client.
+    /// Returns the group if this job reads items for a client, and `None` otherwise.
     fn group(&self) -> Option<Partition> {
         match self {
             Job::Get { served, .. }
@@ -23,24 +23,24 @@ impl Job {
         }
     }
 
-    /// What the reply is without something that is damaged, but for items.
+    /// Returns the reply to use when a job hits corrupt data other than item rows.
     fn without(&self, why: String) -> Result<StrictReply, String> {
         match self {
-            // Whoever lacks these entries gets the items instead.
+            // Treat corrupt log entries as compacted, so that the follower gets a snapshot.
             Job::Entries { .. } => Ok(StrictReply::Entries(Vec::new())),
             Job::Letters { .. } => Ok(StrictReply::Unreadable(why)),
             _ => Err(why),
         }
     }
 
-    /// Whether it reads items, which other members have as well.
+    /// Returns true if the job reads item rows, which can be repaired from other replicas.
     fn reads_rows(&self) -> bool {
         let is_for_member = matches!(self, Job::Page { .. } | Job::Row { .. });
         is_for_member || self.group().is_some()
     }
 }
 
-/// The items that the store read for a client.
+/// Returns mutable references to all items in a store reply.
 fn read(reply: &mut StrictReply) -> Vec<&mut Item> {
     match reply {
         StrictReply::Item { item, .. } => item.iter_mut().collect(),
@@ -58,7 +58,8 @@ fn read(reply: &mut StrictReply) -> Vec<&mut Item> {
 }
 
 impl Groups {
-    /// The store did what it was asked, or could not.
+    /// Handles a store reply: raises item versions in forcibly reconfigured groups, diverts
+    /// corruption to row repair, and dispatches the rest.
     pub(super) fn on_stored(&mut self, number: u64, mut reply: Result<StrictReply, String>) {
         let Some(job) = self.shell.jobs.remove(&number) else {
             return;
@@ -80,7 +81,7 @@ impl Groups {
         self.on_job_done(number, job, reply);
     }
 
-    /// Hands a reply to the part that asked for it.
+    /// Dispatches a store reply to the handler of its job.
     fn on_job_done(&mut self, number: u64, job: Job, reply: Result<StrictReply, String>) {
         match job {
             Job::Get { .. }
@@ -104,7 +105,8 @@ impl Groups {
             Job::Keys(group, step) => {
                 self.with(group, |it, shell| it.on_keys(shell, step, reply));
             }
-            // A member that lets go of its items while they are read would take them for deleted.
+            // The replica was discarded during the read, so the receiver would mistake missing
+            // items for deleted ones.
             Job::Page { group, .. } if !self.is_whole(group) => {}
             Job::Page { group, to, number } => {
                 on_page_read(&mut self.shell, (group, to, number), reply);
@@ -131,7 +133,7 @@ impl Groups {
             Job::Ends => self.on_ends(reply),
             Job::Scrub(partition) => self.on_scrubbed(partition, reply),
             Job::Audit(partition, number) => self.on_audited((partition, number), reply),
-            // These come as an event of their own.
+            // These jobs are not store requests and complete through other events.
             Job::Run { .. } | Job::Errand(..) => {}
             Job::Entries { group, from } => self.on_entries(group, from, reply),
             Job::Letters { group, reign } => {
@@ -142,7 +144,8 @@ impl Groups {
         }
     }
 
-    /// The store read entries of a log. If it failed, the leader asks again by itself.
+    /// Passes log entries read from the store to Raft. After a failed read, the leader retries on
+    /// its own.
     fn on_entries(&mut self, group: Partition, from: Index, reply: Result<StrictReply, String>) {
         if let Ok(StrictReply::Entries(entries)) = reply {
             self.with(group, |group, shell| {
@@ -153,7 +156,7 @@ impl Groups {
         }
     }
 
-    /// What this was to read is damaged here, and others have it.
+    /// Starts a row repair after a job has hit locally corrupt data.
     fn on_unreadable(&mut self, number: u64, job: Job, why: String) {
         let (partition, served) = match job {
             Job::Get { served, .. }
@@ -179,8 +182,8 @@ impl Groups {
         self.groups.get(&group).is_some_and(|it| it.is_whole())
     }
 
-    /// A client does not mind the item's age, but this member cannot read it: it is asked again as long
-    /// as there is hope.
+    /// Handles a stale read of a corrupt row. The sender is asked to retry while a repair is
+    /// expected, and gets an error otherwise.
     fn on_unreadable_copy(&mut self, served: &Served, why: String) {
         let (partition, key) = (served.request.partition, &served.request.key);
         self.on_damage(partition, Some(key));
@@ -199,7 +202,7 @@ impl Groups {
         });
     }
 
-    /// The store read something for a client.
+    /// Dispatches the store's reply for a client request.
     fn on_read(&mut self, number: u64, job: Job, reply: Result<StrictReply, String>) {
         match job {
             Job::Get { reign, round, served } => {
@@ -235,7 +238,7 @@ impl Groups {
     }
 }
 
-/// The store read a page for another member.
+/// Sends a page read from the store to the member that requested it.
 fn on_page_read(
     shell: &mut Shell,
     (group, to, number): (Partition, NodeId, u64),
@@ -244,7 +247,7 @@ fn on_page_read(
     match reply {
         Ok(StrictReply::Page(page)) => shell.talk(to, group, Talk::Page { number, page }),
         Ok(_) => {}
-        // The other member asks elsewhere after a while.
+        // The requester times out and tries another replica.
         Err(error) => shell
             .fault(format!("node {to} cannot copy partition {} from this node: {error}", group.0)),
     }

@@ -1,10 +1,10 @@
-//! Transactions whose items all belong to one group: they need no claims.
+//! Single-group transactions, which commit in one log entry without write intents.
 //!
-//! The leader reads all items, and decides on all of them in one step. What comes out is one entry of
-//! the log.
+//! The leader reads all items, evaluates all parts in one step, and proposes the result as one
+//! entry.
 //!
-//! Promises: such a transaction is known by the same names as its claims would be, so a coordinator
-//! that does not know what became of it, or finds that more is needed, goes on with claims.
+//! Guarantees: each write uses the request id that its write intent would have. A coordinator can
+//! therefore safely fall back to intents if the outcome is unknown or one entry is not enough.
 
 use std::sync::Arc;
 
@@ -21,24 +21,24 @@ use super::serving::refuse;
 use super::shell::{Job, Served, Shell};
 use super::waits::Ready;
 
-/// How many bytes of values one entry may have, which has to fit into a frame. A short edit may leave a large
-/// item.
+/// The size limit of the values in one log entry, which must fit into a network frame. Checked
+/// after evaluation, since a small update can produce a large item.
 const MAX_ENTRY_BYTES: usize = 16 << 20;
 
-/// A transaction whose items are being read.
+/// A single-group transaction whose items are being read from the store.
 #[derive(Debug)]
 pub(super) struct Gathering {
     reign: u64,
     served: Served,
-    /// What the store has of each item, and remembers of its write.
+    /// The stored item and deduplication record for each part.
     stored: Vec<(Option<Item>, Option<Answer>)>,
-    /// The reads, by their jobs. The overlay keeps what came later until all are over.
+    /// The job ids of the store reads. The overlay retains later writes until all are released.
     reads: Vec<u64>,
     left: usize,
     error: Option<String>,
 }
 
-/// What a leader makes of a transaction.
+/// The writes and responses that result from evaluating a single-group transaction.
 #[derive(Default)]
 struct Judged {
     writes: Vec<Arc<Write>>,
@@ -55,7 +55,7 @@ fn transaction(served: &Served) -> Option<&Transaction> {
 }
 
 impl Group {
-    /// Reads the items of a transaction.
+    /// Starts the store reads for all items of a single-group transaction.
     pub(super) fn gather(&mut self, shell: &mut Shell, served: Served) {
         let Some(transaction) = transaction(&served) else {
             return;
@@ -63,7 +63,7 @@ impl Group {
         let of = Try::of(&served.request);
         let items = transaction.parts.iter().enumerate();
         let items = items.map(|(place, part)| (part.key.clone(), of.claim(place)));
-        // The client may have sent the same again, and been told that it is refused.
+        // Also read the transaction record, because a client retry may already have been rejected.
         let home = (of.digest != 0).then(|| (of.home_key(), of.name));
         let items: Vec<_> = items.chain(home).collect();
         let number = shell.last_job() + 1;
@@ -86,7 +86,7 @@ impl Group {
         self.gathering.insert(number, gathering);
     }
 
-    /// The store has read one of the items.
+    /// Records one item read from the store, and evaluates the transaction after the last one.
     pub fn on_part(
         &mut self,
         shell: &mut Shell,
@@ -155,7 +155,8 @@ impl Group {
         self.forget_old(shell);
     }
 
-    /// The items of a picture, as they are now. Claims and ended items need more than that.
+    /// Reads the committed items of a read-only transaction. Reports a conflict if one has a write
+    /// intent or has expired, so that the coordinator uses the multi-step protocol.
     fn seen_together(
         &self,
         shell: &Shell,
@@ -180,7 +181,8 @@ impl Group {
         })
     }
 
-    /// What comes of all parts on the newest state. What one entry cannot do is busy.
+    /// Evaluates all parts against the latest state. Reports a conflict if one log entry cannot
+    /// handle the transaction, so that the coordinator falls back to write intents.
     fn judged_together(
         &self,
         shell: &Shell,
@@ -251,7 +253,7 @@ impl Group {
 }
 
 impl Judged {
-    /// Takes back the answers of the parts that would have been done.
+    /// Clears the responses of the parts that would have succeeded.
     fn with_refusals_alone(mut self) -> Self {
         for (answer, write) in self.answers.iter_mut().zip(&self.writes) {
             answer.take_if(|_| !write.answer.verdict.is_refusal());
@@ -260,7 +262,7 @@ impl Judged {
     }
 }
 
-/// A part of a transaction as a request of its own.
+/// Converts one part of a transaction into a standalone request.
 fn alone(whole: &Request, part: &Part, name: Name) -> Request {
     Request {
         partition: part.partition,
@@ -270,7 +272,7 @@ fn alone(whole: &Request, part: &Part, name: Name) -> Request {
     }
 }
 
-/// The write of an item that stays as it is: its answer is remembered.
+/// Creates a write that leaves the item unchanged and only stores a deduplication record.
 fn kept(request: &Request, verdict: Verdict, now_us: u64) -> Write {
     Write {
         key: request.key.clone(),

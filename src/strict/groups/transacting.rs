@@ -1,4 +1,5 @@
-//! The coordinators of a node: they ask the leaders of items as clients do, see `asking.rs`.
+//! Runs a node's transaction coordinators, which reach the leaders through the request router like
+//! any client.
 
 use std::collections::BTreeMap;
 
@@ -9,19 +10,19 @@ use super::asking::Origin;
 use super::shell::{Job, Shell};
 use super::{Effect, Groups};
 
-/// The coordinators of a node, by their numbers.
+/// The running transaction coordinators of a node, by id.
 #[derive(Debug, Default)]
 pub(super) struct Transacting {
     running: BTreeMap<u64, Running>,
     last: u64,
-    /// Those that finish what others left, by the names of the decisions.
+    /// The ids of the coordinators that are recovering abandoned transactions, by transaction.
     finishing: BTreeMap<Name, u64>,
 }
 
 #[derive(Debug)]
 struct Running {
     coordinator: Coordinator,
-    /// The client's request; none if nobody waits.
+    /// The id of the client's request, or `None` for a recovery coordinator.
     client: Option<u64>,
     finishes: Option<Name>,
 }
@@ -48,7 +49,7 @@ impl Shell {
 }
 
 impl Groups {
-    /// A client wants to have several things done at one moment.
+    /// Starts a coordinator for a client's transaction.
     pub(super) fn transact(&mut self, client: u64, request: Request, timeout_ms: u64) {
         let Ask::Transact(transaction) = request.ask else {
             return;
@@ -63,7 +64,8 @@ impl Groups {
         self.act(number, deeds);
     }
 
-    /// Sees to the end of a committed transaction, unless that is under way.
+    /// Starts a coordinator that resolves the intents of an abandoned committed transaction, unless
+    /// one is running.
     fn finish_transaction(&mut self, of: Try, decision: Decision) {
         if self.transacting.finishing.contains_key(&of.name) {
             return;
@@ -75,7 +77,7 @@ impl Groups {
         self.act(number, deeds);
     }
 
-    /// Carries out what a coordinator asks for.
+    /// Executes a coordinator's actions, and removes the coordinator if it has finished.
     fn act(&mut self, number: u64, deeds: Vec<Deed>) {
         let Some(running) = self.transacting.running.get_mut(&number) else {
             return;
@@ -109,7 +111,7 @@ impl Groups {
         }
     }
 
-    /// Time passed.
+    /// Runs the timers of all coordinators.
     pub(super) fn attend_transactions(&mut self) {
         let mut all = Vec::new();
         for (number, running) in &mut self.transacting.running {
@@ -125,8 +127,8 @@ impl Groups {
         }
     }
 
-    /// Goes on with what groups and coordinators asked for, and were told. Returns whether there was
-    /// anything.
+    /// Sends queued internal requests and delivers their responses. Returns false if the queues
+    /// were empty.
     pub(super) fn run_errands(&mut self) -> bool {
         let shell = &mut self.shell;
         if shell.errands.is_empty() && shell.told.is_empty() && shell.unreleased.is_empty() {

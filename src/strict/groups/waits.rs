@@ -1,10 +1,12 @@
-//! Answers that a leader has ready, and may not give yet.
+//! Responses that a leader has computed but must not send yet.
 //!
-//! An answer may depend on entries that are not committed, and on whether this member still led
-//! when the request came. One round of confirmations serves all that came before it began.
+//! A response may depend on uncommitted entries, and on this member still being the leader when the
+//! request arrived. One ReadIndex round confirms leadership for all requests that arrived before it
+//! began.
 //!
-//! Promises: an answer is given after everything that it depends on is committed, and after a round
-//! that began when the request was there. If the leadership is lost first, it is not given at all.
+//! Guarantees: a response is released only after the entries it depends on are committed, and after
+//! a ReadIndex round that began after the request arrived. If leadership is lost first, it is never
+//! released.
 
 use std::collections::VecDeque;
 
@@ -12,61 +14,60 @@ use super::super::entry::Index;
 use super::super::request::Response;
 use super::shell::Asker;
 
-/// The place of a round of confirmations among those of a group. A request gets the next round that
-/// begins.
+/// The sequence number of a ReadIndex round in a group's response queue. A request waits for the
+/// next round to start.
 pub(super) type Round = u64;
 
-/// An answer, and who waits for it.
+/// A computed response and its recipient.
 #[derive(Debug)]
 pub(super) struct Ready {
     pub asker: Asker,
     pub response: Response,
-    /// Whether a write of this request is in the log, and may happen whatever becomes of the
-    /// leader.
+    /// True if the request's write is in the log, and so may commit even if this leader is deposed.
     pub is_logged: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Waits {
-    /// What waits for an entry, in the order of the entries.
+    /// The responses that wait for an entry to commit, in log order.
     for_entries: VecDeque<(Index, Round, Ready)>,
-    /// What waits for a round alone, in the order of the rounds.
+    /// The responses that wait only for a ReadIndex round, in round order.
     for_rounds: VecDeque<(Round, Ready)>,
     committed: Index,
-    /// How many rounds began, were asked for, and are over.
+    /// The most recently started ReadIndex round.
     begun: Round,
     wanted: Round,
     confirmed: Round,
-    /// The round that is under way, by the number that the group's agreement gave it.
+    /// Raft's id for the ReadIndex round in flight, if any.
     under_way: Option<u64>,
 }
 
 impl Waits {
-    /// The round that confirms a request that came just now.
+    /// Requests the next ReadIndex round for a newly arrived request, and returns its number.
     pub fn next_round(&mut self) -> Round {
         self.wanted = self.begun + 1;
         self.wanted
     }
 
-    /// Whether a round should begin now.
+    /// Returns true if a ReadIndex round is requested and none is in flight.
     pub fn wants_round(&self) -> bool {
         self.under_way.is_none() && self.wanted > self.begun
     }
 
-    /// A round began; none if this member does not lead.
+    /// Records the start of a ReadIndex round. `raft_round` is `None` if Raft could not start it.
     pub fn begin(&mut self, number: Option<u64>) {
         self.begun += 1;
         self.under_way = number;
     }
 
-    /// The agreement did not begin a round, and can do so now.
+    /// Requests another ReadIndex round if responses are waiting for one that Raft could not start.
     pub fn renew(&mut self) {
         if self.under_way.is_none() && !self.for_rounds.is_empty() {
             self.next_round();
         }
     }
 
-    /// The agreement confirmed its rounds up to this number.
+    /// Releases the responses confirmed by Raft's ReadIndex rounds up to `raft_round`.
     pub fn on_confirmed(&mut self, number: u64, given: &mut Vec<Ready>) {
         if self.under_way.is_some_and(|under_way| under_way <= number) {
             self.under_way = None;
@@ -79,7 +80,7 @@ impl Waits {
         }
     }
 
-    /// Entries are committed up to this index.
+    /// Advances the commit index, and releases the responses that need no further ReadIndex round.
     pub fn on_committed(&mut self, index: Index, given: &mut Vec<Ready>) {
         self.committed = index;
         let is_due = |(waited_for, ..): &mut (Index, Round, Ready)| *waited_for <= index;
@@ -88,11 +89,11 @@ impl Waits {
         }
     }
 
-    /// Gives the answer as soon as it may be given: `index` is the last entry that it depends on,
-    /// and `round` confirms it; 0 where nothing is needed.
+    /// Queues a response until `index` is committed and `round` is confirmed, or releases it
+    /// immediately. Pass 0 for a condition that does not apply.
     pub fn add(&mut self, index: Index, round: Round, ready: Ready, given: &mut Vec<Ready>) {
         if index > self.committed {
-            // The order of the entries is kept: this one may wait a little longer than it must.
+            // Keep the queue sorted by index, even if this response then waits slightly longer.
             let last = self.for_entries.back().map_or(0, |(last, ..)| *last);
             self.for_entries.push_back((index.max(last), round, ready));
         } else {
@@ -109,11 +110,12 @@ impl Waits {
         }
     }
 
-    /// The leadership is lost: returns all that waited.
+    /// Empties the queue after losing leadership, and returns the unsent responses.
     pub fn end(&mut self) -> impl Iterator<Item = Ready> + use<> {
         let waits = std::mem::take(self);
         self.committed = waits.committed;
-        // Requests whose reads are still under way have numbers of rounds that are never confirmed.
+        // Skip the requested round, whose number is held by requests with store reads still in
+        // flight.
         self.begun = waits.wanted.max(waits.begun);
         self.wanted = self.begun;
         self.confirmed = waits.confirmed;

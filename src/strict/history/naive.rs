@@ -1,14 +1,14 @@
-//! The search is greedy, so it is held against one that tries every order of a short history.
+//! Compares the greedy linearizability search with an exhaustive search on short histories.
 
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 
 use super::*;
 
-/// Versions are this far apart, so that there is room between two of them for writes that nobody saw.
+/// The distance between observed versions, which leaves versions free for unobserved writes.
 const APART: u64 = 100;
 
-/// An item, and the last version that it was given.
+/// A reference model of one item, with the last version assigned to it.
 #[derive(Clone, Default)]
 struct Register {
     item: Option<(Version, Bytes)>,
@@ -16,7 +16,7 @@ struct Register {
 }
 
 impl Register {
-    /// Carries out a request; a change gets this version.
+    /// Executes a request. A successful write gets `version`.
     fn answer(&mut self, ask: &Asked, version: Version) -> Told {
         let (value, condition) = match ask {
             Asked::Get => return Told::Item(self.item.clone()),
@@ -42,7 +42,8 @@ impl Register {
     }
 }
 
-/// Whether the operations can follow in some order, with versions up to `most`.
+/// Returns true if some order of the operations is a valid linearization, using versions up to
+/// `max_version`.
 fn has_order(register: &Register, left: &[&Operation], most: u64) -> bool {
     let Some(horizon) = left.iter().filter_map(|it| it.ended()).min() else {
         return true;
@@ -70,10 +71,10 @@ fn has_order(register: &Register, left: &[&Operation], most: u64) -> bool {
     (0..left.len()).any(|place| left[place].begun <= horizon && can_be_next(place))
 }
 
-/// What decides about one operation.
+/// The random bytes from which one operation is generated.
 type Throws = [u8; 5];
 
-/// A condition can name only a version that somebody was told.
+/// Generates a request. Its condition can refer only to a version that a client has observed.
 fn asked(number: u64, known: Version, [kind, condition, ..]: Throws) -> Asked {
     let condition = match condition % 5 {
         0 | 1 => Condition::None,
@@ -89,7 +90,7 @@ fn asked(number: u64, known: Version, [kind, condition, ..]: Throws) -> Asked {
     }
 }
 
-/// What the clients of a sound item may have noted, if half of their writes got no answer.
+/// Generates a history of a correct register in which half of the writes get no response.
 fn history(throws: &[Throws]) -> Vec<Operation> {
     let (mut register, mut known) = (Register::default(), Version(0));
     let operation = |(number, throws): (u64, &Throws)| {
@@ -127,7 +128,7 @@ proptest! {
         prop_assert!(check(&operations).is_ok(), "{:#?}", lines);
     }
 
-    /// One operation is left out, or takes place at another time.
+    /// Perturbs a valid history by removing one operation or moving it in time.
     #[test]
     fn an_order_is_found_only_if_there_is_one(
         throws in prop::collection::vec(any::<Throws>(), 2..8),

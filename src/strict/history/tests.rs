@@ -1,4 +1,4 @@
-//! Histories that are possible, and wrong ones.
+//! Tests the checker with linearizable and non-linearizable histories.
 
 use super::*;
 
@@ -47,7 +47,8 @@ fn possible(operations: &[Operation]) {
     }
 }
 
-/// The history is impossible, and so many of its operations show that.
+/// Asserts that the history is not linearizable, and that the minimal counterexample has this many
+/// operations.
 #[track_caller]
 fn impossible(operations: &[Operation], shown: usize) {
     let found = check(operations).expect_err("no order explains this");
@@ -75,7 +76,7 @@ fn reads_are_neither_old_nor_from_the_future() {
     impossible(&[get(1, 2, Some(("a", 1))), put(3, 4, "a", 1)], 1);
     let back = [put(1, 9, "a", 1), get(2, 3, Some(("a", 1))), get(4, 5, None)];
     impossible(&back, 3);
-    // A stale read may show what was there before, but not what never was.
+    // A stale read may return an earlier state, but not a value that was never written.
     possible(&[put(1, 2, "a", 1), get(0, 4, None)]);
     impossible(&[put(1, 2, "a", 1), get(0, 4, Some(("b", 1)))], 1);
 }
@@ -110,7 +111,7 @@ fn what_got_no_answer_may_have_happened() {
         lost(begun, Asked::Delete { condition })
     };
     possible(&[lost_put.clone(), get(2, 3, None), get(4, 5, Some(("a", 7)))]);
-    // It may have been carried out, and replaced.
+    // The indeterminate put may have been applied and then overwritten.
     let refused = operation(3, 4, put_if(Condition::Absent, "b"), unmet(Some(7)));
     possible(&[lost_put.clone(), refused.clone()]);
     impossible(std::slice::from_ref(&refused), 1);
@@ -118,7 +119,7 @@ fn what_got_no_answer_may_have_happened() {
     possible(&[lost_put.clone(), delete_something.clone()]);
     impossible(&[delete_something], 1);
     possible(&[put(1, 2, "b", 1), lost_delete(3), get(4, 5, None)]);
-    // It happens once at most, and not before it was asked.
+    // An indeterminate write takes effect at most once, and not before its invocation.
     let twice =
         [put(0, 1, "b", 1), lost_delete(2), get(3, 4, None), put(5, 6, "c", 2), get(7, 8, None)];
     assert!(check(&twice).is_err());
@@ -140,7 +141,7 @@ fn long_histories_take_no_time() {
     }
     possible(&operations);
     operations.push(get(20_000, 20_001, Some(("7", 15))));
-    // Both reads, and the writes that they saw.
+    // The counterexample consists of two reads and the writes that they observed.
     impossible(&operations, 4);
 }
 

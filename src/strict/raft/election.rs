@@ -1,8 +1,9 @@
-//! Who leads the group: time, votes, nodes that seem down, and handing over.
+//! Leader election: timeouts, pre-vote, voting and failure detector events.
 //!
-//! Who misses its leader first asks whether others would vote for it, so that a member that only
-//! hears badly disturbs nobody. Others would not while they hear from a leader, nor while the group
-//! rests and its leader's node does not seem down; then they ask the leader whether it is there.
+//! A member that loses contact with its leader first runs a pre-vote (thesis §9.6), so a poorly
+//! connected member cannot disrupt the group. Voters ignore the request while they hear from a
+//! leader (§4.2.3). Quiescent voters also ignore it unless they suspect the leader's node, and
+//! probe the leader instead.
 
 use super::super::entry::{Index, Member, Term};
 use super::super::id::NodeId;
@@ -12,48 +13,51 @@ use super::following::Following;
 use super::progress::reached;
 use super::{Body, Deed, Message, Raft, Role};
 
-/// How long a member waits at least for its leader, and a leader for a majority. Members wait up to
-/// twice as long, so that one of them is first. It is much longer than a busy node takes to answer.
+/// The minimum election timeout, and how long a leader waits for a majority before stepping down.
+/// Followers randomize up to twice this value to avoid split votes (thesis §3.4). Far above the
+/// response time of a busy node.
 pub const ELECTION_MS: u64 = 1000;
 
-/// Who knows that there is no leader stands within this time: it is longer than a message and a
-/// write take, so that mostly one member is first.
+/// The maximum random election delay when the group is known to have no leader. Longer than a
+/// message plus a disk write, so that split votes are rare.
 const SOON_MS: u64 = 150;
 
-/// After so many elections that led to nothing, only a request or a node that comes back leads to
-/// another one: this member may have left the group without knowing it.
+/// After this many failed elections, a member campaigns again only when a request arrives or a node
+/// recovers, since it may have been removed without knowing.
 const TRIES: u32 = 8;
 
 impl Raft {
-    /// The first deadline after a start.
+    /// Sets the first election deadline after startup.
     pub(super) fn wait_for_first_leader(&mut self) {
         let voters = &self.members().voters;
         if *voters == [self.me] {
             self.deadline_ms = Some(self.now_ms);
         } else if self.vote.given_to == Some(self.me) {
-            // It probably led the group, and the others still wait for it.
+            // This member was probably the leader before the restart, and quiescent followers still
+            // rely on it.
             self.stand_soon();
         } else {
             self.wait_for_leader();
         }
     }
 
-    /// Puts the next election off.
+    /// Restarts the election timer with a random timeout.
     pub(super) fn wait_for_leader(&mut self) {
         let wait = ELECTION_MS + self.roll(ELECTION_MS);
         self.deadline_ms = self.may_stand().then_some(self.now_ms + wait);
     }
 
-    /// Brings the next election forward.
+    /// Shortens the election timer, for when the group is known to need a leader.
     fn stand_soon(&mut self) {
-        // Who has no items lets others be first: it could only hand over.
+        // A member without full state campaigns later, because as leader it could only transfer
+        // leadership.
         let pause = if self.is_whole { 0 } else { SOON_MS };
         let soon = self.now_ms + pause + self.roll(SOON_MS);
         let earliest = self.deadline_ms.map_or(soon, |deadline| deadline.min(soon));
         self.deadline_ms = self.may_stand().then_some(earliest);
     }
 
-    /// A random number below this one (SplitMix64).
+    /// Returns a random number below `bound` (SplitMix64).
     fn roll(&mut self, below: u64) -> u64 {
         self.dice = self.dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.dice;
@@ -62,8 +66,8 @@ impl Raft {
         (mixed ^ (mixed >> 31)) % below
     }
 
-    /// Who is a voter may stand, and who is to leave as well, until that is committed: it may be the
-    /// only one that has the entry about it.
+    /// Returns true if this member is a voter. A removed voter may campaign until its removal is
+    /// committed, because it may be the only member with that entry (thesis §4.2.2).
     fn may_stand(&self) -> bool {
         self.dismissed.is_none() && self.log.has_voter(self.me)
     }
@@ -72,7 +76,7 @@ impl Raft {
         self.down.contains(&member.node)
     }
 
-    /// Becomes something else, and tells the shell if that changes the leader.
+    /// Changes role, and notifies the runtime if the known leader changes as a result.
     pub(super) fn become_role(&mut self, role: Role, deeds: &mut Vec<Deed>) {
         let before = self.leader();
         self.role = role;
@@ -82,14 +86,14 @@ impl Raft {
         }
     }
 
-    /// Another member is in a later term.
+    /// Becomes a follower in a higher term seen in a message (thesis §3.3).
     pub(super) fn enter(&mut self, term: Term, deeds: &mut Vec<Deed>) {
         let led = matches!(self.role, Role::Leader(_));
         self.vote = Vote { term, given_to: None };
         self.is_vote_new = true;
         self.become_role(Role::Follower(Following::default()), deeds);
         if led {
-            // The others know no other leader yet, and it has the newest log.
+            // No new leader is known yet, and the deposed leader has the most up-to-date log.
             self.deadline_ms = None;
             self.stand_soon();
         } else if self.deadline_ms.is_none() {
@@ -97,7 +101,8 @@ impl Raft {
         }
     }
 
-    /// No leader was heard of for too long, or an election led to nothing.
+    /// Starts a pre-vote, or stops the election timer if an election is unlikely to succeed and no
+    /// request is waiting.
     pub(super) fn on_silence(&mut self, deeds: &mut Vec<Deed>) {
         let is_up = |member| u64::from(member == self.me || !self.is_down(member));
         let has_majority = reached(self.members(), is_up) > 0;
@@ -107,13 +112,13 @@ impl Raft {
             self.tries += 1;
             self.try_election(deeds);
         } else {
-            // The shell says when nodes are back, and when somebody waits.
+            // The runtime restarts the timer when a node recovers or a request is waiting.
             self.become_role(Role::Follower(Following::default()), deeds);
             self.deadline_ms = None;
         }
     }
 
-    /// Asks who would vote for this member.
+    /// Becomes a pre-candidate and requests pre-votes (thesis §9.6).
     fn try_election(&mut self, deeds: &mut Vec<Deed>) {
         let granted = Vec::new();
         self.become_role(Role::Trial { granted }, deeds);
@@ -128,7 +133,8 @@ impl Raft {
         }
     }
 
-    /// Stands for election. `urged` means that the leader itself wants it.
+    /// Increments the term and requests votes (thesis §3.4). `transfer` marks a leadership
+    /// transfer.
     pub(super) fn stand(&mut self, urged: bool, deeds: &mut Vec<Deed>) {
         if !self.may_stand() {
             return;
@@ -157,7 +163,8 @@ impl Raft {
         others
     }
 
-    /// Goes on if enough members voted for this one. Its own vote counts when it is on disk.
+    /// Promotes a pre-candidate or candidate that has a quorum. A candidate's own vote counts only
+    /// once it is durable.
     pub(super) fn win(&mut self, deeds: &mut Vec<Deed>) {
         let has_majority = |granted: &[Member]| {
             let is_for = |member| u64::from(member == self.me || granted.contains(&member));
@@ -172,7 +179,8 @@ impl Raft {
         }
     }
 
-    /// Whether it knows a leader other than the candidate, and has no reason to doubt it.
+    /// Returns true if this member believes that a leader other than the candidate is alive (thesis
+    /// §4.2.3).
     fn trusts_another(&self, candidate: Member) -> bool {
         match &self.role {
             Role::Follower(following) => {
@@ -185,7 +193,8 @@ impl Raft {
         }
     }
 
-    /// Another member asks for a vote in this term.
+    /// Handles a vote or pre-vote request. Only a candidate with an up-to-date log gets the vote
+    /// (thesis §3.6.1).
     pub(super) fn on_ask(
         &mut self,
         from: Member,
@@ -202,13 +211,14 @@ impl Raft {
             return self.on_knock(from, deeds);
         }
         if term < self.vote.term || trial && term == self.vote.term {
-            // It learns of this term.
+            // Inform the stale candidate of the current term.
             return self.send(from, Body::Knock, deeds);
         }
         let (index, newest) = self.log.last();
         let has_all = (last.1, last.0) >= (newest, index);
         if !has_all && self.leader().is_none_or(|leader| leader == from) {
-            // That one cannot win, but this one perhaps can, however often it has tried in vain.
+            // The candidate's log is behind, so campaign instead, even after too many failed
+            // elections.
             self.is_wanted = true;
             self.stand_soon();
         }
@@ -228,7 +238,7 @@ impl Raft {
         }
     }
 
-    /// Votes for this candidate, unless another one has the vote of this term.
+    /// Grants the vote to the candidate, unless this member has voted for another in this term.
     fn vote_for(&mut self, candidate: Member, deeds: &mut Vec<Deed>) {
         let granted = *self.vote.given_to.get_or_insert(candidate) == candidate;
         let trial = false;
@@ -241,18 +251,19 @@ impl Raft {
         }
     }
 
-    /// Another member votes, or says that it voted for somebody else.
+    /// Handles a vote or pre-vote response.
     pub(super) fn on_answer(&mut self, from: Member, is_trial: bool, is_granted: bool) {
         match &mut self.role {
             Role::Trial { granted } if is_trial && is_granted => granted.push(from),
             Role::Candidate { granted } if !is_trial && is_granted => granted.push(from),
-            // Perhaps nobody gets a majority.
+            // The vote may be split, so retry soon.
             Role::Candidate { .. } if !is_trial => self.stand_soon(),
             _ => {}
         }
     }
 
-    /// Another member looks for the leader.
+    /// Handles a leader probe. A leader responds with a heartbeat; a quiescent follower wakes up
+    /// and probes its own leader.
     pub(super) fn on_knock(&mut self, from: Member, deeds: &mut Vec<Deed>) {
         if matches!(self.role, Role::Leader(_)) {
             return self.show_itself(from, deeds);
@@ -262,7 +273,8 @@ impl Raft {
         }
     }
 
-    /// Wakes a resting follower, and returns its leader, which has to show itself now.
+    /// Wakes a quiescent follower, starts its election timer and returns its leader. Returns `None`
+    /// for any other member.
     fn doubt(&mut self) -> Option<Member> {
         let Role::Follower(following) = &mut self.role else {
             return None;
@@ -276,7 +288,7 @@ impl Raft {
         leader
     }
 
-    /// The group has gone on without this member, unless it was taken in again since then.
+    /// Handles a removal notice, unless a later entry has added this member again.
     pub(super) fn on_dismissed(&mut self, member: Member, by: (Index, Term)) {
         let (index, members) = self.log.members();
         let is_back = *index > by.0 && members.all().any(|other| other == self.me);
@@ -286,9 +298,8 @@ impl Raft {
         }
     }
 
-    /// Stands for election at once, unless there is a leader: for the first preferred owner when a
-    /// group was founded. A candidate goes on as it is: starting over would throw away the votes that
-    /// are on their way.
+    /// Starts a pre-vote immediately unless a leader is known, for example on the preferred leader
+    /// after bootstrap. A candidate does not restart, since that would discard the votes in flight.
     pub fn campaign(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         let stands = matches!(self.role, Role::Candidate { .. });
@@ -298,8 +309,8 @@ impl Raft {
         }
     }
 
-    /// This node seems down. If it has the leader, an election begins after a short random time. A
-    /// shell may put this off for groups that nobody uses, until somebody does.
+    /// Marks a node as suspected. If it hosts the leader, an election starts after a short random
+    /// delay. The runtime may defer this call for idle groups until they are used.
     pub fn suspect(&mut self, now_ms: u64, node: NodeId, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         if !self.down.contains(&node) {
@@ -312,7 +323,7 @@ impl Raft {
         }
     }
 
-    /// This node answers again. A leader brings it up to date.
+    /// Marks a node as reachable again. A leader resumes replication to it.
     pub fn back(&mut self, now_ms: u64, node: NodeId, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         self.down.retain(|other| *other != node);
@@ -329,8 +340,8 @@ impl Raft {
         }
     }
 
-    /// A request had no answer for one election timeout: all members see to it that there is a
-    /// leader, whatever they think of its node.
+    /// Wakes the group after a request has had no response for an election timeout. All members
+    /// then verify that there is a leader, regardless of the failure detector.
     pub fn wake(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         self.is_wanted = true;

@@ -1,38 +1,40 @@
-//! What a member makes of its leader's messages.
+//! The Raft follower: handles AppendEntries and acknowledges persisted entries.
 
 use std::sync::Arc;
 
 use super::super::entry::{Entry, Index, Member, Term};
 use super::{Body, Deed, Raft, Role};
 
-/// What a member knows of its leader.
+/// The volatile state of a Raft follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Following {
     pub leader: Option<Member>,
-    /// When the leader was last heard of.
+    /// When the last message from the leader arrived.
     pub heard_ms: u64,
-    /// Whether the leader said that nothing is under way. Then its silence means nothing.
+    /// True if the leader has announced quiescence, so that missing heartbeats are expected.
     pub rests: bool,
-    /// The log is the leader's up to this entry, beside what is committed.
+    /// The local log is known to match the leader's up to this index, or up to the commit index if
+    /// that is higher.
     agreed: Index,
-    /// The last entry that the leader knows to be on disk here.
+    /// The last persisted index reported to the leader.
     told: Index,
-    /// The leader's last round of confirmations.
+    /// The latest ReadIndex round received from the leader.
     round: u64,
-    /// Whether the leader waits for an answer, and the entry that it wrongly expected here.
+    /// True if the leader is waiting for an AppendEntries response.
     is_due: bool,
     refused: Option<Index>,
 }
 
 impl Following {
-    /// Has the leader told anew what is here.
+    /// Schedules an AppendEntries response, so that the leader learns this follower's current
+    /// state.
     pub fn owe_answer(&mut self) {
         self.is_due = true;
     }
 }
 
 impl Raft {
-    /// The leader of this term sends entries, or shows that it is there.
+    /// Handles entries or a heartbeat from the leader of the current term (thesis §3.5).
     pub(super) fn on_append(&mut self, from: Member, body: Body, deeds: &mut Vec<Deed>) {
         let Body::Append { before, entries, committed, common, round, rest } = body else {
             return;
@@ -61,7 +63,7 @@ impl Raft {
         following.rests = rest && has_all;
         following.agreed = following.agreed.max(agreed.unwrap_or(0));
         following.refused = agreed.is_none().then_some(before.0);
-        // Entries are answered when they are on disk, unless they are there already.
+        // New entries are acknowledged after they are persisted, and duplicates immediately.
         let is_asked = if has_entries { is_saved } else { !rest };
         following.is_due |= agreed.is_none() || round > following.round || is_asked;
         following.round = following.round.max(round);
@@ -72,11 +74,11 @@ impl Raft {
         }
     }
 
-    /// Makes the log the leader's, as far as these entries say. Returns the last entry that is the
-    /// same on both, or none if the one before these is not.
+    /// Appends the leader's entries, truncating any conflicting suffix. Returns the last matching
+    /// index, or `None` if the consistency check on `prev_log` fails (thesis §3.5).
     fn take_entries(&mut self, before: (Index, Term), entries: Vec<Arc<Entry>>) -> Option<Index> {
         let committed = self.log.committed();
-        // What is committed is the same on all members.
+        // Committed entries are identical on all members and need no consistency check.
         if before.0 > committed && self.log.term(before.0) != Some(before.1) {
             return None;
         }
@@ -95,7 +97,7 @@ impl Raft {
         Some(agreed)
     }
 
-    /// Tells the leader what is on disk here, if it waits for that.
+    /// Sends an AppendEntries response if one is due or more entries have become durable.
     pub(super) fn acknowledge(&mut self, deeds: &mut Vec<Deed>) {
         let is_vote_saved = self.is_vote_saved();
         let Role::Follower(following) = &mut self.role else {

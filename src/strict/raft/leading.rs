@@ -1,4 +1,4 @@
-//! How a leader brings its log to the others, commits, confirms that it leads, and falls quiet.
+//! The Raft leader: log replication, commitment, ReadIndex, heartbeats and quiescence.
 
 use std::sync::Arc;
 
@@ -11,59 +11,62 @@ use super::log::Log;
 use super::progress::{Progress, reached};
 use super::{Body, Deed, Message, Raft, Role};
 
-/// How often a leader shows that it is there while its group is awake. The others learn that the
-/// last entry is committed with the next one, or within two beats.
+/// The heartbeat interval of a group that is not quiescent. Followers learn that an entry is
+/// committed with the next entry, or within two heartbeats.
 const BEAT_MS: u64 = 100;
 
-/// How many bytes of entries travel in one message.
+/// The maximum size of the entries in one AppendEntries message.
 const APPEND_BYTES: usize = 256 * 1024;
 
-/// How long a member that needs the group's items is left alone before the shell hears of it again.
+/// The minimum interval between two [`Action::NeedsSnapshot`] actions for the same follower.
 const BEHIND_MS: u64 = 5000;
 
-/// What a leader knows.
+/// The volatile state of a Raft leader.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Leading {
     pub others: Vec<Progress>,
-    /// The first entry of its term.
+    /// The index of the no-op entry that starts this leader's term.
     pub first: Index,
-    /// Whether that entry is committed.
+    /// True once the first entry of the current term is committed.
     pub is_open: bool,
-    /// Whether the others were told that nothing is under way.
+    /// True if the leader has announced quiescence to its followers.
     rests: bool,
-    /// Rounds of confirmations: the last that somebody waits for, the last that the others were
-    /// told of, and the last that a majority answered.
+    /// The latest ReadIndex round that a read waits for. The next two fields are the latest rounds
+    /// sent to followers and acknowledged by a quorum.
     asked: u64,
     told: u64,
     confirmed: u64,
-    /// What is read from the disk, and since when.
+    /// The start index and start time of the in-flight read of log entries from disk.
     fetching: Option<(Index, u64)>,
-    /// What was committed at the last beat: newcomers must have it before they vote.
+    /// The commit index at the last heartbeat. Learners must reach it before they are promoted
+    /// (thesis §4.2.1).
     pub mark: Index,
-    /// Who is to belong to this group.
+    /// The membership that the leader is moving the group to, if any.
     pub wish: Option<Members>,
-    /// Who is to take over, and until when.
+    /// The leadership transfer in progress, if any.
     pub successor: Option<Successor>,
 }
 
-/// Who is to take over.
+/// A leadership transfer in progress (thesis §3.10).
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Successor {
     pub member: Member,
-    /// When the leader gives up waiting for it.
+    /// When the leader aborts the transfer.
     pub until_ms: u64,
-    /// Whether it was told to stand.
+    /// True once `TimeoutNow` was sent to the target.
     pub is_urged: bool,
 }
 
 impl Leading {
-    /// See [`Raft::serves`].
+    /// Returns true if an entry of this term is committed and no leadership transfer is in
+    /// progress.
     pub fn serves(&self) -> bool {
         self.is_open && self.successor.is_none()
     }
 
-    /// Whether all members with items that are wished for have the log up to this entry, where the log
-    /// of one begins that keeps it alone: any of them has everything together with that one.
+    /// Returns true if every full replica in the target membership has the log up to
+    /// `compaction_index`, where a witness's log starts. Any one of them can then recover the whole
+    /// state together with that witness.
     pub fn is_covered(&self, wish: &Members, floor: Index) -> bool {
         let have_items = wish.voters.iter().filter(|voter| !wish.logs.contains(voter));
         let mut others = have_items.filter_map(|voter| self.find(*voter));
@@ -74,10 +77,11 @@ impl Leading {
         self.others.iter().find(|other| other.member == member)
     }
 
-    /// Who is asked to confirm a round: as many of the lowest members as make a majority, so that
-    /// what a node asks for many groups goes to one peer in one message. Returns the last of them, or
-    /// none if all have to be asked, because the members change or one of these is down or owes an
-    /// answer. Whoever was not asked is asked with the next beat, if the round is still open.
+    /// Selects the followers that receive a ReadIndex round, and returns the highest of them. It
+    /// picks the lowest members that complete a majority, so that rounds of many groups share one
+    /// message to the same peer. Returns `None` to select all, if the membership is changing or a
+    /// selected follower is down or slow. The other followers get the round with the next heartbeat
+    /// if it is still pending.
     fn who_confirms(&self, members: &Members, round: u64, down: &[NodeId]) -> Option<Member> {
         if self.others.iter().all(|other| other.told == round) {
             return None;
@@ -97,7 +101,7 @@ impl Leading {
     }
 }
 
-/// What a leader says with each message.
+/// The fields that the leader includes in every AppendEntries message.
 #[derive(Clone, Copy)]
 struct Heading {
     term: Term,
@@ -108,7 +112,7 @@ struct Heading {
 }
 
 impl Heading {
-    /// Sends entries, or none, to a member.
+    /// Sends an AppendEntries message, possibly without entries, to a follower.
     fn send(
         self,
         other: &mut Progress,
@@ -131,8 +135,8 @@ impl Heading {
         deeds.push(Deed::Send { to: other.member, message: Message { term, body } });
     }
 
-    /// Sends what a member lacks, as far as it has room and memory has the entries. Returns the
-    /// entry from which the disk has to be read for it.
+    /// Sends a follower its missing entries, within the flow control window. Returns the index to
+    /// fetch from disk if the next entry is not in memory.
     fn send_entries(self, other: &mut Progress, log: &Log, deeds: &mut Vec<Deed>) -> Option<Index> {
         while other.next <= log.last().0 && other.has_room() {
             let Some(before) = other.before(log) else {
@@ -147,7 +151,7 @@ impl Heading {
         None
     }
 
-    /// Shows a member that the leader is there, and finds out whether messages were lost.
+    /// Sends an empty AppendEntries message, whose consistency check also detects lost messages.
     fn show(self, other: &mut Progress, log: &Log, deeds: &mut Vec<Deed>) {
         let before = other.before(log).unwrap_or_default();
         self.send(other, before, Vec::new(), deeds);
@@ -155,7 +159,7 @@ impl Heading {
 }
 
 impl Raft {
-    /// This member won the election.
+    /// Becomes the leader after winning an election, and appends the term's no-op entry.
     pub(super) fn lead(&mut self, deeds: &mut Vec<Deed>) {
         let leading = Leading {
             others: Vec::new(),
@@ -188,7 +192,7 @@ impl Raft {
         index
     }
 
-    /// Something is under way: the leader shows itself until all have everything again.
+    /// Leaves quiescence: the leader sends heartbeats until all followers have caught up again.
     pub(super) fn stay_awake(&mut self) {
         self.stir();
         if let Role::Leader(leading) = &mut self.role {
@@ -196,7 +200,7 @@ impl Raft {
         }
     }
 
-    /// The leader waits for others.
+    /// Starts the leader's heartbeat timer unless it is already running.
     fn stir(&mut self) {
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -209,7 +213,8 @@ impl Raft {
         }
     }
 
-    /// Starts a round of confirmations, or joins one of which nobody was told yet.
+    /// Returns a ReadIndex round that has not been sent yet, creating one if needed. Returns `None`
+    /// if this member is not the leader.
     pub(super) fn ask_for_round(&mut self) -> Option<u64> {
         self.stir();
         let Role::Leader(leading) = &mut self.role else {
@@ -221,8 +226,9 @@ impl Raft {
         Some(leading.asked)
     }
 
-    /// Commits what a majority has on disk. An entry of an earlier term is committed only by a later
-    /// one of this term: until then another leader may still replace it (figure 3.7 of the thesis).
+    /// Commits the entries that a quorum has persisted. An entry of an earlier term is committed
+    /// only through an entry of the current term, since another leader could still overwrite it
+    /// (thesis §3.6.2, figure 3.7).
     pub(super) fn count(&mut self) {
         let Role::Leader(leading) = &self.role else {
             return;
@@ -244,8 +250,8 @@ impl Raft {
         }
     }
 
-    /// Begins to serve when the first entry of the term is committed: only then does this member
-    /// know everything that earlier leaders committed.
+    /// Starts serving once the first entry of the term is committed. Only then does the leader know
+    /// all entries that earlier leaders committed (thesis §6.4).
     pub(super) fn open(&mut self, deeds: &mut Vec<Deed>) {
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -259,7 +265,7 @@ impl Raft {
         }
     }
 
-    /// Sends everybody what it lacks.
+    /// Sends each follower its missing entries and any new ReadIndex round.
     pub(super) fn replicate(&mut self, deeds: &mut Vec<Deed>) {
         self.confirm_rounds(deeds);
         let Some(heading) = self.heading() else {
@@ -290,8 +296,8 @@ impl Raft {
         self.urge_successor(deeds);
     }
 
-    /// Starts the next round of confirmations as soon as the last one is complete, so that one round
-    /// serves all who asked meanwhile.
+    /// Completes the current ReadIndex round if a quorum has acknowledged it, and starts the next,
+    /// which batches all reads that arrived meanwhile.
     fn confirm_rounds(&mut self, deeds: &mut Vec<Deed>) {
         let members = &self.log.members().1;
         let Role::Leader(leading) = &mut self.role else {
@@ -321,12 +327,12 @@ impl Raft {
             return None;
         };
         let matched = leading.others.iter().map(|other| other.matched);
-        // Who is too far behind gets items instead of entries.
+        // A follower that lags too far gets a snapshot, so that it does not block compaction.
         let common = matched.fold(self.log.saved(), Index::min);
         let mut common = common.max(self.log.dispensable());
         let members = &self.log.members().1;
         if !members.logs.is_empty() {
-            // Who lacks a part of the log could not get it as items from a majority.
+            // Witnesses cannot supply a snapshot, so retain every entry that a voter still needs.
             let has_vote = |other: &&Progress| {
                 members.voters.contains(&other.member) || members.outgoing.contains(&other.member)
             };
@@ -342,7 +348,7 @@ impl Raft {
         })
     }
 
-    /// Answers a member that looks for the leader.
+    /// Sends a heartbeat to a member, or a removal notice if it no longer belongs to the group.
     pub(super) fn show_itself(&mut self, member: Member, deeds: &mut Vec<Deed>) {
         let Some(heading) = self.heading() else {
             return;
@@ -362,7 +368,7 @@ impl Raft {
         }
     }
 
-    /// A member answered.
+    /// Updates a follower's progress from its AppendEntries response.
     pub(super) fn on_appended(
         &mut self,
         from: Member,
@@ -380,7 +386,7 @@ impl Raft {
             return;
         };
         if other.has_forgotten(matched, refused.is_some(), self.now_ms) {
-            // The leader finds out anew what it has, as after an election.
+            // The follower lost acknowledged entries, so probe its log again as after an election.
             *other = Progress::new(from, last, self.now_ms);
             return self.stay_awake();
         }
@@ -403,7 +409,8 @@ impl Raft {
         }
     }
 
-    /// The disk has entries that some members lack.
+    /// Sends entries fetched from disk to the followers that need them, or requests a snapshot if
+    /// the entries were compacted.
     pub(super) fn on_fetched(&mut self, from: Index, entries: Vec<Entry>, deeds: &mut Vec<Deed>) {
         let Some(heading) = self.heading() else {
             return;
@@ -437,7 +444,8 @@ impl Raft {
         }
     }
 
-    /// Whether every member that is up has everything, and nobody waits for anything.
+    /// Returns true if all live followers have caught up and no commit, leadership transfer or
+    /// feasible membership change is pending.
     fn is_calm(&self, leading: &Leading) -> bool {
         let last = self.log.last().0;
         let has_all = |other: &Progress| {
@@ -453,7 +461,8 @@ impl Raft {
             && leading.others.iter().all(has_all)
     }
 
-    /// A leader's regular work, while its group is awake.
+    /// Handles the heartbeat timer: steps down without a quorum (thesis §6.2), decides whether to
+    /// quiesce, and sends heartbeats.
     pub(super) fn beat(&mut self, deeds: &mut Vec<Deed>) {
         self.give_up_successor(deeds);
         let Role::Leader(leading) = &self.role else {
@@ -465,11 +474,12 @@ impl Raft {
             None => u64::from(member == self.me),
         };
         if reached(self.members(), is_heard) == 0 {
-            // The others may have another leader already.
+            // The unreachable majority may already have elected another leader.
             self.become_role(Role::Follower(Following::default()), deeds);
             return self.wait_for_leader();
         }
-        // A group that is written again and again stays awake: each entry commits the one before.
+        // A group under steady writes does not quiesce: each append carries the commit index of the
+        // previous one.
         let is_in_use = !leading.rests && leading.others.iter().any(|other| other.spoken);
         let is_calm = !is_in_use && self.is_calm(leading);
         let Role::Leader(leading) = &mut self.role else {
@@ -483,8 +493,8 @@ impl Raft {
         self.show_to_all(falls_quiet, deeds);
     }
 
-    /// Shows itself to those that did not hear of it since the last beat, or only to those that have
-    /// to know that the group rests, or to answer.
+    /// Sends a heartbeat to the followers that got no message in the last interval. A quiescent
+    /// leader sends one only to announce quiescence or to complete a ReadIndex round.
     fn show_to_all(&mut self, falls_quiet: bool, deeds: &mut Vec<Deed>) {
         let Some(heading) = self.heading() else {
             return;
@@ -495,7 +505,8 @@ impl Raft {
         let now_ms = self.now_ms;
         let is_open = leading.asked > leading.confirmed;
         for other in &mut leading.others {
-            // Entries are answered late by a slow disk, so they alone do not show who is there.
+            // A slow disk delays the acknowledgement of entries, so heartbeats are still needed to
+            // detect liveness.
             let is_heard = now_ms < other.heard_ms + 3 * BEAT_MS;
             let was_spoken_to = std::mem::take(&mut other.spoken) && is_heard;
             let is_due = if heading.rest {

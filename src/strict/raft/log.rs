@@ -1,7 +1,7 @@
-//! The newest part of a group's log, in memory, and what is known of the rest.
+//! The in-memory tail of a group's Raft log, and metadata about the part on disk.
 //!
-//! It always has the entries that are not applied yet. Applied ones stay while some member may still
-//! need them, up to [`CACHED_BYTES`]; older ones are only on disk.
+//! Unapplied entries are always in memory. Applied entries stay cached while a follower may need
+//! them, up to [`MAX_CACHED_BYTES`]; older entries are only on disk.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -9,51 +9,50 @@ use std::sync::Arc;
 use super::super::entry::{Command, Entry, Index, Member, Members, Term};
 use super::super::storage::Saved;
 
-/// How many bytes of applied entries are kept for members that lack them. There are hundreds of
-/// groups, and the disk has these entries as well.
+/// The size limit of applied entries cached for lagging followers. Small, because a node has
+/// hundreds of groups and the entries are also on disk.
 const CACHED_BYTES: usize = 256 * 1024;
 
-/// For how many entries an empty log keeps room.
+/// The capacity, in entries, that an empty log keeps allocated.
 const IDLE_ENTRIES: usize = 8;
 
-/// The log is kept for members that lack it in up to so many steps of this many bytes. Whoever lacks
-/// more gets the group's items. A node that is away for long costs the others some gigabytes of disk
-/// at most then, as there are hundreds of groups.
+/// The number of log segments of [`SEGMENT_BYTES`] that are retained for lagging followers. A
+/// follower that lags further gets a snapshot. With hundreds of groups, a long outage of one node
+/// costs the others a few gigabytes of disk at most.
 const KEPT_STEPS: usize = if cfg!(test) { 4 } else { 16 };
 pub const STEP_BYTES: usize = if cfg!(test) { 1024 } else { 1024 * 1024 };
 
-/// What an entry takes in memory beside its value: about as much as a key and an answer need.
+/// The estimated memory of an entry excluding its values: roughly a key and a deduplication record.
 const ENTRY_BYTES: usize = 256;
 
-/// See the module's text.
+/// The in-memory tail of the Raft log, with its commit, apply and persistence positions.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Log {
     /// Index and term of the entry before the first one in memory.
     before: (Index, Term),
     entries: VecDeque<Arc<Entry>>,
     bytes: usize,
-    /// Entries up to this one are committed.
+    /// The highest index known to be committed.
     committed: Index,
-    /// Entries up to this one were given to the shell as committed.
+    /// The highest committed index that was handed to the runtime to apply.
     applied: Index,
-    /// Entries up to this one are on disk.
+    /// The highest index that is durable on the local disk.
     saved: Index,
-    /// The first entry that was not given to the shell to be written.
+    /// The first index that was not yet handed to the runtime to persist.
     unwritten: Index,
-    /// Writes under way: their numbers, and the last entry that is on disk after them.
+    /// In-flight disk writes: each write id with the last index that the write makes durable.
     writes: VecDeque<(u64, Index)>,
-    /// Nobody needs the log before this entry, so that may be gone from the disk.
+    /// Entries before this index are no longer needed and may be deleted from disk.
     floor: Index,
-    /// The last entries at which the log had grown by another [`STEP_BYTES`], and by how much it
-    /// has grown since then.
+    /// The indexes at which the most recent segments of [`SEGMENT_BYTES`] end.
     steps: VecDeque<Index>,
     grown_bytes: usize,
-    /// The members, by the last committed entry about them and by later ones.
+    /// The last committed membership, followed by any uncommitted ones, each with its log index.
     members: Vec<(Index, Members)>,
 }
 
 impl Log {
-    /// The log of a member as it starts.
+    /// Restores the log from a group's stored state.
     pub fn new(saved: &Saved) -> Self {
         let applied = saved.applied.0;
         let mut log = Log {
@@ -78,12 +77,13 @@ impl Log {
         log
     }
 
-    /// Index and term of the last entry.
+    /// Returns the index and term of the last entry.
     pub fn last(&self) -> (Index, Term) {
         self.entries.back().map_or(self.before, |entry| (entry.index, entry.term))
     }
 
-    /// The term of an entry, if it is in memory or just before.
+    /// Returns the term of an entry, or `None` unless the entry is in memory or directly precedes
+    /// those in memory.
     pub fn term(&self, index: Index) -> Option<Term> {
         if index == self.before.0 {
             return Some(self.before.1);
@@ -91,7 +91,7 @@ impl Log {
         self.get(index).map(|entry| entry.term)
     }
 
-    /// Whether this entry is in memory.
+    /// Returns true if the entry at `index` is in memory.
     pub fn has(&self, index: Index) -> bool {
         self.get(index).is_some()
     }
@@ -118,20 +118,22 @@ impl Log {
         self.entries.push_back(entry);
     }
 
-    /// The log is not kept up to this entry for members that lack it.
+    /// Returns the index up to which the log is compacted even if followers still need it, or 0
+    /// while the log is within its retention limit.
     pub fn dispensable(&self) -> Index {
-        // What is not committed yet says nothing of what others lack.
+        // Uncommitted entries do not show that a follower is lagging.
         let is_long = self.steps.len() >= KEPT_STEPS
             && self.steps.back().is_some_and(|last| *last <= self.committed);
         let first = self.steps.front().copied();
         first.filter(|_| is_long).unwrap_or_default()
     }
 
-    /// The shell has the outcome of everything up to this committed entry, as soon as the write with
-    /// this number is done. Returns whether the log had the entry: later ones stay then.
+    /// Moves the log to a snapshot at this committed entry, which is durable once `write_id`
+    /// completes. Returns true if the log contained the entry, in which case later entries are
+    /// retained (thesis §5.1).
     pub fn skip_to(&mut self, (index, term): (Index, Term), members: &Members, write: u64) -> bool {
         let has_it = self.term(index) == Some(term);
-        // Until the write is done, the disk has the old log.
+        // The disk still holds the old log until the snapshot write completes.
         let kept = if has_it { Index::MAX } else { self.applied };
         self.saved = self.saved.min(kept);
         for (_, last) in &mut self.writes {
@@ -158,8 +160,7 @@ impl Log {
         has_it
     }
 
-    /// Removes the entries from this one on: another leader wrote other ones. They are not
-    /// committed.
+    /// Removes the uncommitted entries from index `from` on, which conflict with the leader's log.
     pub fn truncate(&mut self, from: Index) {
         while let Some(entry) = self.entries.pop_back_if(|entry| entry.index >= from) {
             self.bytes -= bytes(&entry);
@@ -173,7 +174,8 @@ impl Log {
         }
     }
 
-    /// The entries that nobody was asked to write yet, which are written under this number now.
+    /// Returns the entries not yet submitted for persistence, and assigns them to the disk write
+    /// `write_id`.
     pub fn write(&mut self, number: u64) -> Vec<Arc<Entry>> {
         let entries = self.from(self.unwritten, usize::MAX);
         self.unwritten = self.last().0 + 1;
@@ -181,45 +183,45 @@ impl Log {
         entries
     }
 
-    /// Whether there are entries that nobody was asked to write yet.
+    /// Returns true if some entries have not been submitted for persistence.
     pub fn is_unwritten(&self) -> bool {
         self.unwritten <= self.last().0
     }
 
-    /// This write is on disk, and all before it.
+    /// Marks this disk write and all earlier ones as complete.
     pub fn on_saved(&mut self, number: u64) {
         while let Some((_, last)) = self.writes.pop_front_if(|(other, _)| *other <= number) {
             self.saved = self.saved.max(last);
         }
     }
 
-    /// Whether a write is under way.
+    /// Returns true if a disk write is in flight.
     pub fn is_writing(&self) -> bool {
         !self.writes.is_empty()
     }
 
-    /// Entries up to this one are on disk.
+    /// Returns the highest index that is durable on the local disk.
     pub fn saved(&self) -> Index {
         self.saved
     }
 
-    /// Entries up to this one were given to the shell as committed.
+    /// Returns the highest index that was handed to the runtime to apply.
     pub fn applied(&self) -> Index {
         self.applied
     }
 
-    /// Entries up to this one are committed.
+    /// Returns the highest index known to be committed.
     pub fn committed(&self) -> Index {
         self.committed
     }
 
-    /// Entries up to this one are committed, as far as the log has them.
+    /// Advances the commit index to `index`, but not past the last entry.
     pub fn commit(&mut self, index: Index) {
         self.committed = self.committed.max(index.min(self.last().0));
     }
 
-    /// The committed entries that were not taken before. Returns the members before the last of
-    /// them as well, if it changed them.
+    /// Returns the newly committed entries and marks them as applied. If they change the
+    /// membership, also returns the previous membership.
     pub fn apply(&mut self) -> (Vec<Arc<Entry>>, Option<Members>) {
         if self.applied == self.committed {
             return (Vec::new(), None);
@@ -234,8 +236,8 @@ impl Log {
         (entries, replaced.map(|(_, members)| members))
     }
 
-    /// Entries from this one on, which is in memory: as many as fit, but at least one if there is
-    /// any.
+    /// Returns up to `max_bytes` of entries, but at least one if any exists, starting at the
+    /// in-memory index `from`.
     pub fn from(&self, from: Index, max_bytes: usize) -> Vec<Arc<Entry>> {
         let skipped = usize::try_from(from - self.before.0 - 1).unwrap_or(usize::MAX);
         let mut room = max_bytes;
@@ -252,17 +254,17 @@ impl Log {
         rest.take(fitting).cloned().collect()
     }
 
-    /// The bytes of the entries in memory.
+    /// Returns the total size of the entries in memory.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// See [`Raft::trim_before`](super::Raft::trim_before).
+    /// Returns the index before which the log may be compacted.
     pub fn floor(&self) -> Index {
         self.floor
     }
 
-    /// Every member has the log up to this entry. Lets go of what is not needed in memory.
+    /// Advances the compaction index, and evicts entries from memory that are no longer needed.
     pub fn raise_floor(&mut self, index: Index) {
         self.floor = self.floor.max(index.min(self.committed));
         let kept = self.applied.min(self.saved);
@@ -275,16 +277,16 @@ impl Log {
             self.bytes -= bytes(first);
             self.entries.pop_front();
         }
-        // Most groups are idle most of the time.
+        // Release the buffer, because most groups are idle most of the time.
         self.entries.shrink_to(IDLE_ENTRIES);
     }
 
-    /// The members by the newest entry about them, and its index.
+    /// Returns the latest membership, committed or not, with its log index.
     pub fn members(&self) -> &(Index, Members) {
         self.members.last().expect("a log always has members")
     }
 
-    /// Whether this is a voter by the last committed entry about members, or by a later one.
+    /// Returns true if the member is a voter in the last committed membership or a later one.
     pub fn has_voter(&self, member: Member) -> bool {
         let mut known = self.members.iter();
         known.any(|(_, members)| {
@@ -292,20 +294,20 @@ impl Log {
         })
     }
 
-    /// Whether this is no member any more by a committed entry, and its log, which ends at `last`,
-    /// lacks that, or is older than this one.
+    /// Returns true if the committed membership excludes the member, and the member's log, which
+    /// ends at `last`, lacks that entry or is older than the local log.
     pub fn has_left(&self, member: Member, last: (Index, Term)) -> bool {
         let (index, members) = &self.members[0];
         let (mine, term) = self.last();
         let has_it = |members: &Members| members.all().any(|other| other == member);
-        // Who is new to the group does not know its members yet.
+        // A member that has just joined does not know the membership yet.
         let is_known = !members.voters.is_empty();
         let is_older = (last.1, last.0) < (term, mine) && !has_it(&self.members().1);
         is_known && (last.0 < *index || is_older) && !has_it(members)
     }
 }
 
-/// About how much memory an entry takes.
+/// Returns the approximate memory size of an entry.
 pub fn bytes(entry: &Entry) -> usize {
     let writes = entry.command.writes().iter();
     ENTRY_BYTES + writes.map(|it| it.change.value_bytes()).sum::<usize>()

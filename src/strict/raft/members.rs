@@ -1,8 +1,9 @@
-//! How a group changes its members, and how a leader hands over.
+//! Membership changes and leadership transfer.
 //!
-//! One change at a time: newcomers get the log first, and do not count; then both the old and the
-//! new voters decide; then the new ones alone (chapter 4.3 of the thesis). Each step is an entry, and
-//! the next one begins when it is committed, and after an entry of the leader's own term.
+//! One change runs at a time. New members first catch up as learners, then the group enters joint
+//! consensus, and finally it switches to the new voters (thesis §4.2.1, §4.3). Each step is a log
+//! entry, and starts only after the previous step and an entry of the leader's own term are
+//! committed.
 
 use std::collections::BTreeSet;
 
@@ -15,12 +16,13 @@ use super::progress::Progress;
 use super::{Body, Deed, Raft, Role};
 
 impl Raft {
-    /// Has the group get these members, the preferred leader first: newcomers get the log first, then
-    /// both the old and the new voters decide, then the new ones alone. Returns at once, and may be
-    /// repeated; the last wish counts. Only a leader follows it, and forgets it with its leadership:
-    /// call it again after [`Deed::Lead`] while [`Raft::members`] differ from what should be.
+    /// Starts a membership change towards `target`, whose first voter is the preferred leader.
+    /// Returns immediately; a later call replaces the target. Only a leader acts on the target, and
+    /// discards it on stepping down, so call this again after [`Action::BecameLeader`] while
+    /// [`Raft::members`] differs.
     ///
-    /// A wish is ignored if half of its voters keep the log alone: a majority must have items.
+    /// The target is ignored unless a majority of its voters are full replicas rather than
+    /// witnesses.
     pub fn change_members(&mut self, now_ms: u64, wish: &Members, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         let mut known = BTreeSet::new();
@@ -36,15 +38,15 @@ impl Raft {
             let is_so = wish.voters.is_empty() || self.log.members().1.are(&wish);
             leading.wish = Some(wish).filter(|_| !is_so && have_items);
             if leading.wish.is_some() {
-                // The leader has to hear from the others.
+                // The change needs fresh responses from the followers.
                 self.stay_awake();
             }
             self.settle(deeds);
         }
     }
 
-    /// Asks these members whether this one still belongs to the group. If it does not, it is
-    /// [dismissed](Raft::is_dismissed); else the leader shows itself.
+    /// Probes `peers` to find out whether this member still belongs to the group. The leader
+    /// responds with a heartbeat or a [removal notice](Raft::is_removed).
     pub fn knock(&mut self, now_ms: u64, at: &[Member], deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         for member in at.iter().filter(|member| **member != self.me) {
@@ -52,7 +54,8 @@ impl Raft {
         }
     }
 
-    /// Takes the next step of a change, if there is one and the last one is committed.
+    /// Appends the next step of a membership change once the previous step is committed. Returns
+    /// false if nothing was appended.
     pub(super) fn go_on_with_change(&mut self) -> bool {
         let Role::Leader(leading) = &mut self.role else {
             return false;
@@ -98,7 +101,8 @@ impl Raft {
         true
     }
 
-    /// Keeps what is known of members, and begins with new ones.
+    /// Updates the leader's follower list to the current membership, keeping the progress of
+    /// existing followers.
     pub(super) fn find_others(&mut self) {
         let last = self.log.last().0;
         let members = &self.log.members().1;
@@ -119,7 +123,8 @@ impl Raft {
         }
     }
 
-    /// A committed entry replaced these members: tells those who left.
+    /// Notifies the members that a committed membership change has removed. A removed leader
+    /// transfers leadership and steps down (thesis §4.2.2).
     pub(super) fn dismiss(&mut self, replaced: &Members, deeds: &mut Vec<Deed>) {
         if !matches!(self.role, Role::Leader(_)) {
             return;
@@ -144,7 +149,8 @@ impl Raft {
         }
     }
 
-    /// The other voter that has most of the log, and seems up.
+    /// Returns the live non-witness voter with the longest log, or `None` if there is none or this
+    /// member is not the leader.
     fn best_voter(&self) -> Option<Member> {
         let Role::Leader(leading) = &self.role else {
             return None;
@@ -156,17 +162,17 @@ impl Raft {
                 members.voters.contains(&other.member) && !members.logs.contains(&other.member);
             may_serve && !self.is_down(other.member)
         };
-        // Who lacks items could only hand over again.
+        // Prefer a voter with full state, since any other would have to transfer leadership again.
         others
             .filter(is_fit)
             .max_by_key(|other| (other.filled > 0, other.matched))
             .map(|other| other.member)
     }
 
-    /// Gives the leadership to this voter, or to the one that has most if none is named. Until
-    /// [`Deed::Follow`] comes, proposals are refused. If nobody takes over within an election
-    /// timeout, [`Deed::Lead`] comes again, and it serves as before. Does nothing if there is no
-    /// other voter that seems up.
+    /// Transfers leadership to the voter `to`, or by default to the most up-to-date one (thesis
+    /// §3.10). Proposals are rejected during the transfer, which ends with
+    /// [`Action::BecameFollower`]. After an election timeout the transfer is aborted, and
+    /// [`Action::BecameLeader`] is emitted again. Does nothing if there is no other live voter.
     pub fn hand_over(&mut self, now_ms: u64, to: Option<Member>, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         let is_voter = |member: &Member| self.members().voters.contains(member);
@@ -184,7 +190,7 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// Has the successor stand as soon as it has the whole log.
+    /// Sends `TimeoutNow` to the transfer target once its log has caught up.
     pub(super) fn urge_successor(&mut self, deeds: &mut Vec<Deed>) {
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -201,8 +207,8 @@ impl Raft {
         }
     }
 
-    /// Serves again if the successor did not take over in time. Who lacks items offers the leadership
-    /// until somebody takes it, also when nobody was there at first.
+    /// Resumes serving if a leadership transfer has timed out. A leader without full state keeps
+    /// prompting the runtime to transfer, even if no target was available at first.
     pub(super) fn give_up_successor(&mut self, deeds: &mut Vec<Deed>) {
         let Role::Leader(leading) = &mut self.role else {
             return;
@@ -221,15 +227,15 @@ fn sorted<'m>(members: impl IntoIterator<Item = &'m Member>) -> BTreeSet<Member>
     members.into_iter().copied().collect()
 }
 
-/// The next step from these members to those that are wished for. Newcomers get a vote when all of them
-/// are ready, and a majority of the new voters is.
+/// Returns the next membership on the way to `target`, or `None` if the target is reached or must
+/// wait. Learners are promoted once all of them, and a majority of the new voters, are ready.
 fn next_step(
     members: &Members,
     wish: &Members,
     is_ready: impl Fn(&Member) -> bool,
 ) -> Option<Members> {
     let keeps_log = |member: &&Member| wish.logs.contains(member);
-    // Who kept the log alone is new as a member with items.
+    // A witness that becomes a full replica has to catch up like a new member.
     let lacks_items = |member: &&Member| members.logs.contains(member) && !keeps_log(member);
     let is_new = |member: &&Member| !members.voters.contains(member) || lacks_items(member);
     let new: Vec<&Member> = wish.voters.iter().filter(is_new).collect();

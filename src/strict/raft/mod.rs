@@ -1,20 +1,30 @@
-//! The agreement of one group: Raft, as a machine that knows nothing of items.
+//! Raft consensus for one group, as a state machine that is independent of items.
 //!
-//! [`Raft`] takes what happens to a member of a group, and returns [`Deed`]s for its shell, which is
-//! [`groups`](super::groups). Chapters 3, 4, 6.4, 9.6 and 10.2 of the thesis are the specification.
-//! What differs:
+//! [`Raft`] takes the events of one member and returns [`Action`]s for its runtime, which is
+//! [`groups`](super::groups). Chapters 3 and 4 and sections 6.4 (ReadIndex), 9.6 (pre-vote) and
+//! 10.2 of Ongaro's thesis are the specification, with two differences:
 //!
-//! - **A quiet group does nothing.** When every member has every entry and nothing is asked, the
-//!   leader sends a last message that says so, and then nobody has a timer. The shell wakes a group
-//!   with [`Raft::suspect`] when the leader's node seems down, or with [`Raft::wake`] when a request
-//!   has waited for too long.
-//! - **Messages wait for the disk by themselves.** A message that relies on a vote or an entry is
-//!   returned only after [`Raft::on_saved`] said that it is on disk. Entries travel to the others
-//!   while the leader writes its own copy.
+//! - **Idle groups quiesce.** When all members have all entries and no request is pending, the
+//!   leader announces quiescence and all timers stop. The runtime wakes a group with
+//!   [`Raft::on_node_down`] when it suspects the leader's node, or with [`Raft::wake`] when a
+//!   request has waited too long.
+//! - **The state machine holds messages back until their state is durable.** A message that depends
+//!   on a vote or an entry is emitted only after [`Raft::on_persisted`]. The leader replicates
+//!   entries in parallel with its own disk write.
 //!
-//! Promises: one leader at most for each term; committed entries are the same on all members, and
-//! come exactly once, in their order, from [`Deed::Apply`]; a read that was confirmed saw every
-//! write that was answered before it was asked.
+//! Guarantees: each term has at most one leader. Committed entries are identical on all members,
+//! and [`Action::Apply`] delivers them exactly once, in order. A read confirmed by ReadIndex sees
+//! every write acknowledged before the read began.
+//!
+//! | module | contents |
+//! | --- | --- |
+//! | `log` | the in-memory tail of the log |
+//! | `election` | election timeouts, pre-vote, voting, failure detector events |
+//! | `follower` | handling of AppendEntries |
+//! | `leader` | replication, commitment, ReadIndex, quiescence |
+//! | `progress` | per-follower replication state, quorums |
+//! | `membership` | membership changes, leadership transfer |
+//! | `tests` | model checking, randomized runs, planted bugs |
 
 //!
 //! | file | what is in it |
@@ -50,10 +60,11 @@ use super::sabotage::{Variant, broken};
 use super::storage::{Saved, Vote};
 use super::well_formed::in_range;
 
-/// How many bytes a shell should read for [`Deed::Fetch`].
+/// The maximum number of bytes that the runtime should read for [`Action::FetchEntries`].
 pub const FETCH_BYTES: usize = 512 * 1024;
 
-/// How many bytes of entries may wait to be committed: a leader that hears no majority takes no more.
+/// The limit on uncommitted entries, in bytes. Provides backpressure when the leader cannot reach a
+/// majority.
 const WAITING_BYTES: usize = 16 * 1024 * 1024;
 
 impl Message {
@@ -77,169 +88,178 @@ impl Message {
             }
     }
 
-    /// Whether only a leader says this: to members, and to those that it has just made members.
+    /// Returns true for AppendEntries, which only a leader sends, and only to current or newly
+    /// added members.
     pub fn is_of_leader(&self) -> bool {
         matches!(self.body, Body::Append { .. })
     }
 
-    /// Whether the sender asks for a vote, or what the answer would be.
+    /// Returns true for a vote or pre-vote request.
     pub fn asks_for_vote(&self) -> bool {
         matches!(self.body, Body::Ask { .. })
     }
 
-    /// The term in which the sender follows the receiver, if it says so: it is in that term now.
+    /// Returns the sender's current term if the message is an AppendEntries response, and `None`
+    /// otherwise.
     pub fn followed_term(&self) -> Option<Term> {
         matches!(self.body, Body::Appended { .. }).then_some(self.term)
     }
 }
 
-/// What a member asks of its shell, to be carried out in this order.
+/// An effect that the Raft state machine requests from its runtime. Actions must be executed in
+/// order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Deed {
-    /// Write this to disk in one commit, and call [`Raft::on_saved`] with the number afterwards.
-    /// Numbers rise. Several may be under way at once; they are written in their order.
+    /// Persist the hard state and entries atomically, then call [`Raft::on_persisted`] with
+    /// `write_id`. Ids increase. Several writes may be in flight, and must reach the disk in order.
     Save { number: u64, vote: Option<Vote>, append: Vec<Arc<Entry>> },
-    /// Hand this to the network, which may lose, repeat or reorder it.
+    /// Send a message. The network may drop, duplicate or reorder it.
     Send { to: Member, message: Message },
-    /// These entries are committed. Their outcome counts from now on.
+    /// Apply these newly committed entries.
     Apply { entries: Vec<Arc<Entry>> },
-    /// This member is the leader, and its state has every committed entry: it may serve.
+    /// This member is the leader and has applied every committed entry, so it may serve requests.
     Lead { term: Term },
-    /// This member is no leader any more, or follows another one than before. What it proposed may
-    /// still be committed, or not.
+    /// This member has stepped down, or its known leader has changed. Its pending proposals may or
+    /// may not be committed.
     Follow { leader: Option<Member> },
-    /// It was the leader at some moment after [`Raft::confirm`] returned this round, and everything
-    /// committed by then is among the entries up to this index. They were all given to
-    /// [`Deed::Apply`] before. Rounds that no such deed names are confirmed with the next higher
-    /// one; after [`Deed::Follow`] those that still wait never are.
+    /// A ReadIndex round has completed (thesis §6.4): this member was the leader at some point
+    /// after [`Raft::request_read_index`] returned `read_round`. All entries committed by then are
+    /// at or below `index`, and were already emitted in [`Action::Apply`]. Completes all lower
+    /// rounds too. Rounds still pending at [`Action::BecameFollower`] never complete.
     Confirmed { round: u64, index: Index },
-    /// A member lacks entries that are only on disk: read them from this index on, up to
-    /// [`FETCH_BYTES`], and call [`Raft::on_entries`].
+    /// A follower needs entries that are no longer in memory. Read up to [`MAX_FETCH_BYTES`] from
+    /// this index, and call [`Raft::on_entries`].
     Fetch { from: Index },
-    /// The log does not reach back to what this member lacks: it needs the group's items. Its shell
-    /// copies them, and calls [`Raft::skip_to`] there. The deed comes again if it did not help.
+    /// This follower needs compacted entries. Its runtime must fetch a snapshot and call
+    /// [`Raft::install_snapshot`]. Repeated while the follower remains behind.
     Behind { member: Member },
 }
 
-/// What members of a group say to each other.
+/// A Raft message between two members of a group.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Message {
-    /// The sender's term. A trial of an election names the term that the election would have.
+    /// The sender's term. Pre-vote messages carry the term that the election would have.
     term: Term,
     body: Body,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 enum Body {
-    /// A leader's entries, or none: then it only shows that it is there.
+    /// Sent by the leader to replicate entries, or without entries as a heartbeat (thesis §3.5).
     Append {
-        /// Index and term of the entry before these.
+        /// The index and term of the entry that precedes `entries`.
         before: (Index, Term),
         entries: Vec<Arc<Entry>>,
         committed: Index,
-        /// Every member has the log up to this entry.
+        /// The receiver may compact its log before this index.
         common: Index,
-        /// The newest round of confirmations.
+        /// The leader's latest ReadIndex round.
         round: u64,
-        /// Nothing is under way: who has everything may rest.
+        /// No entries are in flight, so a follower that has caught up may quiesce.
         rest: bool,
     },
-    /// The answer to `Append`.
+    /// Sent by a follower in response to `AppendEntries`.
     Appended {
-        /// The sender has the leader's log up to this entry on disk.
+        /// The follower has persisted the leader's log up to this index.
         matched: Index,
-        /// It lacks the entry `before`, which had this index.
+        /// The index of `prev_log`, if the follower rejected the request because it lacks that
+        /// entry.
         refused: Option<Index>,
         round: u64,
-        /// Whether the sender has all items, and could lead. It counts as a voter if not, but does not
-        /// become one.
+        /// True if the follower has all items and could lead. Without them a voter keeps its vote,
+        /// but a learner is not promoted.
         whole: bool,
-        /// Its log may begin only here.
+        /// The follower may have compacted the entries before this index.
         floor: Index,
     },
-    /// Asks for a vote.
+    /// Sent by a candidate or pre-candidate to all other voters (thesis §3.4).
     Ask {
         last: (Index, Term),
-        /// Whether it only asks what the answer would be.
+        /// True for a pre-vote, which changes no term or vote (thesis §9.6).
         trial: bool,
-        /// Whether the leader itself wants this election.
+        /// True if the election is a leadership transfer, so voters take part even though they have
+        /// a live leader (thesis §4.2.3).
         urged: bool,
     },
-    /// The answer to `Ask`.
+    /// Sent by a voter in response to `RequestVote`.
     Answer { trial: bool, granted: bool },
-    /// The leader wants the receiver to take over.
+    /// Sent by the leader to transfer leadership: the receiver starts an election immediately
+    /// (thesis §3.10).
     Stand,
-    /// Is there a leader?
+    /// Sent by any member to request a heartbeat from the leader, or to inform the receiver of a
+    /// newer term.
     Knock,
-    /// This is no member any more, as of this committed entry, and need not ask for votes.
+    /// Sent to a former member: it is removed as of the committed entry `as_of`, and must stop
+    /// campaigning.
     Dismissed { member: Member, by: (Index, Term) },
 }
 
-/// What a member is at present.
+/// A member's Raft role.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Role {
-    /// It follows a leader, or waits for one.
+    /// Follows a leader, or waits for one to be elected.
     Follower(Following),
-    /// It asks who would vote for it.
+    /// Collects pre-votes before incrementing its term (thesis §9.6).
     Trial {
         granted: Vec<Member>,
     },
-    /// It asks for votes.
+    /// Collects votes for its current term.
     Candidate {
         granted: Vec<Member>,
     },
     Leader(Box<Leading>),
 }
 
-/// Messages that wait until a vote is on disk.
+/// Tracks in-flight disk writes, and the messages that must wait until the hard state is durable.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct Writes {
-    /// The number of the last write that the shell was asked for.
+    /// The id of the last disk write requested from the runtime.
     asked: u64,
-    /// The number of the last one that is done.
+    /// The id of the last completed disk write.
     done: u64,
-    /// The number of the last one that had a vote.
+    /// The id of the last disk write that included the hard state.
     vote: u64,
     held: Vec<(u64, Member, Message)>,
 }
 
-/// One member of one group.
+/// The Raft state machine of one member of one group.
 ///
-/// Every method takes the present time in milliseconds, which never goes back, and appends to
-/// `deeds` what the shell has to do.
+/// Methods take the monotonic time in milliseconds, and append the effects that the runtime must
+/// execute to `actions`.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Raft {
     me: Member,
     vote: Vote,
-    /// Whether the vote changed since it was last written.
+    /// True if the term or vote has changed since the last persist request.
     is_vote_new: bool,
     log: Log,
     role: Role,
     writes: Writes,
-    /// The nodes that seem down to the shell.
+    /// The nodes that the failure detector suspects.
     down: Vec<NodeId>,
     now_ms: u64,
-    /// When something has to happen: an election, or a leader's next beat.
+    /// When the election timeout expires or, on a leader, the next heartbeat is due.
     deadline_ms: Option<u64>,
-    /// The state of the random numbers.
+    /// The state of the random number generator for election timeouts.
     dice: u64,
-    /// How many elections were tried since a leader was heard of.
+    /// The number of elections started since the last contact with a leader.
     tries: u32,
-    /// Whether somebody waits for this group, so that it must try whatever seems down.
+    /// True if a request is waiting for a leader, so this member campaigns even if a majority seems
+    /// down.
     is_wanted: bool,
-    /// The committed entry as of which others said that this member is none any more.
+    /// The committed entry as of which this member was reported to be removed from the group.
     dismissed: Option<(Index, Term)>,
-    /// Whether the shell has all of the group's items.
+    /// True if the local replica has all items of the group.
     is_whole: bool,
-    /// Whether its node is about to stop.
+    /// True if the node is shutting down.
     retires: bool,
 }
 
 impl Raft {
-    /// A member as it starts, with what its store has. `dice` is a random number.
+    /// Restores a member from its stored state. `rng` is a random seed.
     ///
-    /// A node that is new to a group learns of it by a message for a group that it does not hold,
-    /// and makes a member without [`members`](Saved::members), log and vote for it.
+    /// A node learns that it has joined a group when it receives a message for that group. It then
+    /// creates a member with empty [`membership`](StoredGroup::members), log and hard state.
     pub fn new(me: Member, saved: &Saved, now_ms: u64, dice: u64) -> Self {
         let mut raft = Raft {
             me,
@@ -262,13 +282,13 @@ impl Raft {
         raft
     }
 
-    /// When [`Raft::tick`] wants to be called; none while there is nothing to wait for. Each call of
-    /// another method may change it.
+    /// Returns when [`Raft::tick`] is next due, or `None` if no timer is running. Any other call
+    /// may change the deadline.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         self.deadline_ms
     }
 
-    /// Time passed. Costs nothing before the deadline.
+    /// Advances the clock, and fires the heartbeat or election timer if it is due.
     pub fn tick(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         if self.deadline_ms.is_none_or(|deadline| now_ms < deadline) {
@@ -281,8 +301,9 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// A message came. `from` is the sender's node and its life, as the sender says. Messages to an
-    /// earlier life of this node may be dropped or given here: the answers count for nobody else.
+    /// Handles a Raft message. `from` is the node and store id that the sender reports. Messages
+    /// meant for an earlier store id of this node may be dropped or passed in, because responses
+    /// are attributed to the current member only.
     pub fn on_message(
         &mut self,
         now_ms: u64,
@@ -305,7 +326,7 @@ impl Raft {
             self.on_dismissed(member, by);
         } else if term < self.vote.term {
             if matches!(body, Body::Append { .. } | Body::Knock) {
-                // The sender learns of this term.
+                // Inform the stale sender of the current term.
                 self.send(from, Body::Knock, deeds);
             }
             return self.settle(deeds);
@@ -323,7 +344,7 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// The [`Deed::Save`] with this number is on disk, and all before it.
+    /// Handles the completion of the [`Action::Persist`] with this id and of all earlier ones.
     pub fn on_saved(&mut self, now_ms: u64, number: u64, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         self.writes.done = self.writes.done.max(number);
@@ -332,8 +353,8 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// The answer to [`Deed::Fetch`]: the entries from this index on, or none if the log does not
-    /// reach back to it. If the store failed, there is nothing to call: the leader asks again.
+    /// Handles the result of [`Action::FetchEntries`]. `entries` is empty if index `from` has been
+    /// compacted. If the read failed, skip this call; the leader retries.
     pub fn on_entries(
         &mut self,
         now_ms: u64,
@@ -346,19 +367,19 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// The index that the next proposal gets, if nothing else comes between: the version of what a
-    /// write stores follows from it, and is a part of the entry.
+    /// Returns the index that the next proposal will get. Callers need it in advance, because the
+    /// entry contains the item version derived from it.
     pub fn next_index(&self) -> Index {
         self.log.last().0 + 1
     }
 
-    /// Index and term of the last entry.
+    /// Returns the index and term of the last log entry.
     pub fn last(&self) -> (Index, Term) {
         self.log.last()
     }
 
-    /// Appends a command to the log, and returns its index. None if this member does not serve (see
-    /// [`Raft::serves`]), or has more under way than it may.
+    /// Appends a command to the log and returns its index. Returns `None` if this member [cannot
+    /// serve](Raft::can_serve) or has too many uncommitted bytes.
     pub fn propose(
         &mut self,
         now_ms: u64,
@@ -374,9 +395,9 @@ impl Raft {
         Some(index)
     }
 
-    /// Asks the others whether this member is still the leader, for reads and refusals. The answer
-    /// is [`Deed::Confirmed`] with the returned round or a higher one, perhaps at once. None if it
-    /// does not serve.
+    /// Requests a ReadIndex round to confirm leadership before a read or rejection (thesis §6.4).
+    /// [`Action::ReadReady`] follows, possibly immediately, with the returned round or a higher
+    /// one. Returns `None` if this member cannot serve.
     pub fn confirm(&mut self, now_ms: u64, deeds: &mut Vec<Deed>) -> Option<u64> {
         self.now_ms = now_ms;
         if !self.serves() {
@@ -387,7 +408,7 @@ impl Raft {
         Some(round)
     }
 
-    /// The leader, as far as this member knows.
+    /// Returns the current leader, or `None` if this member knows of none.
     pub fn leader(&self) -> Option<Member> {
         match &self.role {
             Role::Follower(following) => following.leader,
@@ -396,27 +417,29 @@ impl Raft {
         }
     }
 
-    /// Whether this member is a leader that takes proposals and reads: from [`Deed::Lead`] until
-    /// [`Deed::Follow`] or [`Raft::hand_over`], if it has all items.
+    /// Returns true if this member is a leader with full state that accepts proposals and reads:
+    /// from [`Action::BecameLeader`] until [`Action::BecameFollower`] or
+    /// [`Raft::transfer_leadership`].
     pub fn serves(&self) -> bool {
         let has_items = self.is_whole || broken(Variant::UnfilledServes);
         matches!(&self.role, Role::Leader(leading) if leading.serves() && has_items)
     }
 
-    /// The group's members, by the newest entry about them, committed or not.
+    /// Returns the latest membership in the log, committed or not.
     pub fn members(&self) -> &Members {
         &self.log.members().1
     }
 
-    /// Whether this member shall have the log alone, and no items; none if the group does not know it
-    /// yet.
+    /// Returns whether this member is a witness (log-only voter), or `None` if it is not in the
+    /// membership yet.
     pub fn keeps_log_alone(&self) -> Option<bool> {
         let members = self.members();
         let is_member = members.all().any(|member| member == self.me);
         is_member.then(|| members.keeps_log_alone(self.me))
     }
 
-    /// Whether this voter could lead at once, as far as this leader knows.
+    /// Returns true if this member is the leader and `member` is a caught-up voter that could take
+    /// over immediately.
     pub fn may_succeed(&self, member: Member) -> bool {
         let Role::Leader(leading) = &self.role else {
             return false;
@@ -428,32 +451,34 @@ impl Raft {
             && leading.successor.is_none()
     }
 
-    /// Nobody needs the log before this index, which is committed, or who does is to get the items
-    /// instead: a store that has applied all that [`Deed::Apply`] gave may forget it.
+    /// Returns the committed index before which the store may compact the log, once it has applied
+    /// all entries from [`Action::Apply`]. A follower that needs earlier entries gets a snapshot.
     pub fn trim_before(&self) -> Index {
         self.log.floor()
     }
 
-    /// The vote, as the shell was last asked to write it, or will be at once.
+    /// Returns the current term and vote, which may not be durable yet.
     pub fn vote(&self) -> Vote {
         self.vote
     }
 
-    /// Whether others said that this is no member any more, and it heard of no leader since.
+    /// Returns true if this member was notified of its removal and has had no contact with a leader
+    /// since.
     pub fn is_dismissed(&self) -> bool {
         self.dismissed.is_some()
     }
 
-    /// The last entry of which this member knows that it is committed. Who leaves the group must
-    /// remember it beside its vote, or it could vote for somebody who does not know that it left.
+    /// Returns the last entry known to be committed. A member that leaves the group must persist it
+    /// with its hard state, or it could later vote for a candidate that does not know of the
+    /// removal.
     pub fn reached(&self) -> (Index, Term) {
         let known = self.log.committed();
         let known = (known, self.log.term(known).unwrap_or_default());
         known.max(self.dismissed.unwrap_or_default())
     }
 
-    /// The shell has all of the group's items now, or has lost some of them. A member without them
-    /// must not serve, and does not get a vote if it has none.
+    /// Sets whether the local replica has all items of the group. Without them, a member must not
+    /// serve and is not promoted to voter.
     pub fn set_whole(&mut self, now_ms: u64, is_whole: bool, deeds: &mut Vec<Deed>) {
         self.now_ms = now_ms;
         self.is_whole = is_whole;
@@ -463,20 +488,20 @@ impl Raft {
         self.settle(deeds);
     }
 
-    /// The node is about to stop: nobody should hand the leadership to it.
+    /// Marks the node as shutting down, so that it is not chosen for a leadership transfer.
     pub fn retire(&mut self) {
         self.retires = true;
     }
 
-    /// Whether the log of this member comes to this committed entry.
+    /// Returns true if the log contains this committed entry, or has committed past it.
     pub fn has(&self, (index, term): (Index, Term)) -> bool {
         index <= self.log.committed() || self.log.term(index) == Some(term)
     }
 
-    /// The shell has the group's items as of this committed entry from another member, with the
-    /// members of then. The log goes on from there. Returns the number for [`Raft::on_saved`], and
-    /// whether the log has later entries that stay. None if this member is the leader, or has
-    /// applied later entries; then nothing changes.
+    /// Moves the log to a snapshot taken at the committed entry `applied`, with the membership at
+    /// that entry (thesis §5.1). Returns the write id for [`Raft::on_persisted`], and whether later
+    /// entries are retained. Returns `None` and changes nothing if this member is the leader or has
+    /// applied later entries.
     pub fn skip_to(&mut self, applied: (Index, Term), members: &Members) -> Option<(u64, bool)> {
         if matches!(self.role, Role::Leader(_)) || applied.0 < self.log.applied() {
             return None;
@@ -487,12 +512,13 @@ impl Raft {
         Some((number, keeps))
     }
 
-    /// Whether this member waits for nothing, neither a message nor its disk nor a deadline.
+    /// Returns true if this member has no running timer, in-flight disk write or held message.
     pub fn is_quiet(&self) -> bool {
         self.deadline_ms.is_none() && !self.log.is_writing() && self.writes.held.is_empty()
     }
 
-    /// The sender of a message. A node that lost its disk is another member than before.
+    /// Returns the member to which a message is attributed. A node that lost its disk is a
+    /// different member than before.
     fn recognise(&self, from: Member) -> Member {
         let mut members = self.members().all();
         let namesake = members.find(|member| member.node == from.node);
@@ -502,8 +528,8 @@ impl Raft {
         }
     }
 
-    /// Does all that follows from what happened. Everything that a member says, writes and counts
-    /// follows from its state, here.
+    /// Advances the state machine after any event: counts votes, persists, commits, applies and
+    /// sends messages, based only on the current state.
     fn settle(&mut self, deeds: &mut Vec<Deed>) {
         loop {
             self.win(deeds);
@@ -518,7 +544,7 @@ impl Raft {
         self.acknowledge(deeds);
     }
 
-    /// Asks for one write of all that is new.
+    /// Requests one disk write for the changed hard state and all new entries.
     fn save(&mut self, deeds: &mut Vec<Deed>) {
         if !self.is_vote_new && !self.log.is_unwritten() {
             return;
@@ -543,7 +569,7 @@ impl Raft {
         }
     }
 
-    /// Gives committed entries to the shell.
+    /// Emits newly committed entries to the runtime.
     fn apply(&mut self, deeds: &mut Vec<Deed>) {
         let (entries, replaced) = self.log.apply();
         if !entries.is_empty() {
@@ -561,7 +587,7 @@ impl Raft {
         deeds.push(Deed::Send { to, message });
     }
 
-    /// Sends this as soon as the vote that it relies on is on disk, and all entries before it.
+    /// Sends a message once the current hard state and all earlier writes are durable.
     fn send_saved(&mut self, to: Member, body: Body, deeds: &mut Vec<Deed>) {
         let term = self.vote.term;
         let message = Message { term, body };
@@ -570,12 +596,11 @@ impl Raft {
         self.release(deeds);
     }
 
-    /// Whether the present vote is on disk.
     fn is_vote_saved(&self) -> bool {
         !self.is_vote_new && self.writes.vote <= self.writes.done
     }
 
-    /// Sends what no longer waits for the disk.
+    /// Sends the held messages whose disk writes have completed.
     fn release(&mut self, deeds: &mut Vec<Deed>) {
         let done = self.writes.done;
         let ready = |(after, _, _): &mut (u64, Member, Message)| *after <= done;

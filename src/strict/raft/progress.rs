@@ -1,4 +1,4 @@
-//! What a leader knows of each other member, and what majorities are.
+//! The leader's replication state for each follower, and quorum computation.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -8,50 +8,52 @@ use super::super::sabotage::{Variant, broken};
 use super::election::ELECTION_MS;
 use super::log;
 
-/// How many bytes of entries may be on their way to a member: enough for a fast disk, and little
-/// beside what the network holds anyway.
+/// The limit on unacknowledged entry bytes per follower. Enough to saturate a fast disk, and small
+/// compared with the network's buffers.
 const FLYING_BYTES: usize = 1024 * 1024;
 
-/// How many messages with entries may be on their way to a member. Further entries travel together.
+/// The limit on unacknowledged AppendEntries messages per follower. Further entries are batched.
 const FLYING_MESSAGES: usize = 32;
 
-/// What a leader knows of another member.
+/// The leader's replication state for one follower.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Progress {
     pub member: Member,
-    /// The member has the leader's log up to this entry on disk.
+    /// The follower has persisted the leader's log up to this index.
     pub matched: Index,
-    /// The entry to send next.
+    /// The index of the next entry to send.
     pub next: Index,
     /// Index and term of the last entry that was sent.
     sent: (Index, Term),
-    /// Whether it is unknown where the member's log differs. Then one message goes at a time.
+    /// True while the leader searches for the point where the logs diverge, sending one message at
+    /// a time.
     probing: bool,
-    /// The entry before those of the last message.
+    /// The `prev_log` index of the last message that carried entries.
     asked: Index,
-    /// The last entries of messages on their way, and their bytes.
+    /// The last index and byte size of each unacknowledged message.
     flying: VecDeque<(Index, usize)>,
     flying_bytes: usize,
-    /// The member had all of the group's items when it had the log up to this entry. Messages may
-    /// overtake each other, so that alone says whether it has them now.
+    /// The highest match index at which the follower reported having full state. An index rather
+    /// than a flag, because responses can be reordered.
     pub filled: Index,
-    /// The member may have let go of its log before this entry.
+    /// The follower may have compacted the entries before this index.
     pub floor: Index,
-    /// When the member was last heard of.
+    /// When the follower last responded.
     pub heard_ms: u64,
-    /// The last round of confirmations that the member was told of, and the last that it answered.
+    /// The latest ReadIndex round sent to the follower.
     pub told: u64,
     pub answered: u64,
-    /// Whether something was sent since the last beat.
+    /// True if a message was sent to the follower since the last heartbeat.
     pub spoken: bool,
-    /// The entry that the log does not have for it any more, and when the shell was told.
+    /// The compacted index that the follower needs, and when the leader requested a snapshot for
+    /// it.
     pub lost: Option<(Index, u64)>,
-    /// Since when all its answers deny entries that it had acknowledged.
+    /// Since when every response of the follower has rejected entries that it acknowledged earlier.
     pub denies_ms: Option<u64>,
 }
 
 impl Progress {
-    /// A member of which nothing is known. `last` is the leader's last entry.
+    /// Creates the progress of a follower whose log is unknown. `last` is the leader's last index.
     pub fn new(member: Member, last: Index, now_ms: u64) -> Self {
         Progress {
             member,
@@ -73,7 +75,7 @@ impl Progress {
         }
     }
 
-    /// Whether the member may be sent entries now.
+    /// Returns true if flow control allows sending more entries.
     pub fn has_room(&self) -> bool {
         if self.probing {
             return self.flying.is_empty();
@@ -81,7 +83,8 @@ impl Progress {
         self.flying.len() < FLYING_MESSAGES && self.flying_bytes < FLYING_BYTES
     }
 
-    /// Index and term of the entry before the next one; none if they are only on disk.
+    /// Returns the index and term of the entry before `next_index`, or `None` if that entry is not
+    /// in memory.
     pub fn before(&self, log: &log::Log) -> Option<(Index, Term)> {
         let before = self.next - 1;
         if before == 0 || self.sent.0 == before {
@@ -90,12 +93,12 @@ impl Progress {
         log.term(before).map(|term| (before, term))
     }
 
-    /// This is the entry before the next one.
+    /// Records the index and term of the entry before `next_index`.
     pub fn is_after(&mut self, before: (Index, Term)) {
         self.sent = before;
     }
 
-    /// These entries are on their way, the first of which is the next one.
+    /// Marks entries that start at `next_index` as in flight.
     pub fn on_sent(&mut self, entries: &[Arc<Entry>]) {
         let Some(last) = entries.last() else { return };
         self.asked = self.next - 1;
@@ -106,7 +109,7 @@ impl Progress {
         self.next = last.index + 1;
     }
 
-    /// The member has the log up to this entry.
+    /// Records that the follower has acknowledged the log up to `match_index`.
     pub fn on_matched(&mut self, matched: Index) {
         self.matched = self.matched.max(matched);
         self.next = self.next.max(self.matched + 1);
@@ -116,8 +119,9 @@ impl Progress {
         }
     }
 
-    /// Takes an answer, and says whether the member has forgotten entries: its disk lied, or was put
-    /// back. A refusal may only be late, or come after a restart, so they have to last.
+    /// Records a response, and returns true if the follower has lost acknowledged entries, through
+    /// a lost fsync or a restored disk. Rejections must persist for an election timeout, because a
+    /// single one may be delayed or follow a restart.
     pub fn has_forgotten(&mut self, matched: Index, refuses: bool, now_ms: u64) -> bool {
         let denies = refuses && matched < self.matched;
         self.denies_ms = denies.then(|| self.denies_ms.unwrap_or(now_ms));
@@ -125,22 +129,24 @@ impl Progress {
         self.denies_ms.is_some_and(has_lasted) && !broken(Variant::ForgetterIgnored)
     }
 
-    /// A learner lacks entries. It may have left the group, let go of its log and come back.
+    /// Lowers the match index of a learner, which may have left the group, discarded its log and
+    /// rejoined.
     pub fn may_lack(&mut self, matched: Index) {
         self.matched = self.matched.min(matched);
         self.filled = self.filled.min(matched);
     }
 
-    /// The member does not have the entry `refused`, but has the log up to `matched`. `floor` is the
-    /// first entry that the leader's log still has.
+    /// Rewinds `next_index` after the follower rejected the entry at `rejected_index`.
+    /// `compaction_index` is the first entry that the leader still has.
     pub fn on_refused(&mut self, refused: Index, matched: Index, floor: Index) {
         let is_awaited = refused == self.asked || refused == self.next - 1;
         if refused <= self.matched || self.probing && !is_awaited {
-            // It answers an earlier question.
+            // The rejection is a stale response to an earlier message.
             return;
         }
-        // A member that started again does not know how much of its log is committed. Who was a
-        // member when the log was trimmed has the floor.
+        // A restarted follower does not know its commit index and may report too little. If it was
+        // a member when the log was compacted, it has the entry at the compaction index, so probe
+        // there first.
         let skips = matched < floor && floor < refused;
         let has = if skips { floor } else { matched };
         self.next = has.max(self.matched) + 1;
@@ -151,8 +157,8 @@ impl Progress {
     }
 }
 
-/// The highest value that a majority has reached; during a change, a majority of the old voters and
-/// one of the new ones.
+/// Returns the highest value that a quorum has reached. Joint consensus requires majorities of both
+/// the old and the new voters (thesis §4.3).
 pub fn reached(members: &Members, value: impl Fn(Member) -> u64) -> u64 {
     let value = |member| match broken(Variant::VoteCountsTwice) && members.logs.contains(&member) {
         true => {

@@ -1,7 +1,7 @@
-//! The row of an item that a transaction claims.
+//! The row format of write intents.
 //!
-//! It lies in the item's place, so it goes wherever items go: to other members, and through crashes.
-//! Its content type is one that no client can send.
+//! An intent is stored in place of its item, so it is replicated and persisted like any item. It is
+//! marked by a content type that clients cannot send.
 
 use std::sync::Arc;
 
@@ -12,14 +12,15 @@ use super::super::entry::Change;
 use super::super::request::{Item, Version};
 use super::Try;
 
-/// The content type of a claim. Those of clients are visible characters.
+/// The content type that marks a write intent. Client content types contain only printable
+/// characters.
 const CLAIM: &str = "\u{1}claim";
 
-/// When a claim's leader looks after it unasked, in microseconds: coordinators mostly need some
-/// milliseconds.
+/// The age at which the leader tries to resolve a leftover write intent, in microseconds.
+/// Coordinators usually need a few milliseconds.
 const LOOK_AFTER_US: u64 = 3_000_000;
 
-/// What a transaction wants of an item.
+/// A transaction's provisional write to an item, which also locks the item.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Claim {
     pub of: Try,
@@ -27,23 +28,23 @@ pub struct Claim {
     pub after: After,
 }
 
-/// What becomes of a claimed item if the transaction happens.
+/// The effect of a write intent on its item if the transaction commits.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum After {
-    /// It stays as it is.
+    /// Leaves the item unchanged.
     Same,
     Gone,
     Item(Item),
 }
 
-/// Whether this row is a claim. All readers ask this, so it has to cost nothing.
+/// Returns true if the row is a write intent. Called on every read, so it must be cheap.
 #[inline]
 pub fn is_claimed(row: &Item) -> bool {
     row.content_type.as_bytes().first() == Some(&CLAIM.as_bytes()[0])
 }
 
 impl Claim {
-    /// Reads the row of an item; none if it is the item itself.
+    /// Decodes a write intent. Returns `None` if the row is an ordinary item.
     pub fn of(row: &Item) -> Option<Self> {
         match is_claimed(row) {
             true => postcard::from_bytes(&row.value).ok(),
@@ -51,7 +52,8 @@ impl Claim {
         }
     }
 
-    /// The write that lays the claim at this time; none for a claim that goes together with another one.
+    /// Returns the change that stores this intent, with a cleanup deadline measured from `now_us`.
+    /// Pass `None` for an intent that is resolved together with another one.
     pub fn lay(&self, now_us: Option<u64>) -> Change {
         let bytes = postcard::to_stdvec(self).expect("a claim encodes into memory");
         Change::Put {
@@ -62,7 +64,8 @@ impl Claim {
         }
     }
 
-    /// The item as it is, now that this is decided.
+    /// Returns the item after the transaction has committed or aborted, or `None` if the item then
+    /// does not exist.
     pub fn left(self, committed: bool) -> Option<Item> {
         match (committed, self.after) {
             (false, _) | (_, After::Same) => self.before,
@@ -71,7 +74,7 @@ impl Claim {
         }
     }
 
-    /// The write that ends the claim.
+    /// Returns the change that replaces this intent with the resolved item.
     pub fn settle(self, committed: bool) -> Change {
         match self.left(committed) {
             Some(item) => Change::Restore(Box::new(item)),
@@ -80,7 +83,8 @@ impl Claim {
     }
 }
 
-/// What a row has for those who do not mind that it may be old.
+/// Returns the item for a stale read: the previous item if the row is a write intent, and otherwise
+/// the row itself.
 pub fn before(row: Option<Item>) -> Option<Item> {
     match row.as_ref().and_then(Claim::of) {
         Some(claim) => claim.before,
@@ -88,7 +92,8 @@ pub fn before(row: Option<Item>) -> Option<Item> {
     }
 }
 
-/// Raises the versions of a row, whose group was founded anew, to this one at least.
+/// Raises all versions in a row to at least `min_version`, after a forced reconfiguration of its
+/// group.
 pub fn raise(row: &mut Item, least: Version) {
     if let Some(mut claim) = Claim::of(row) {
         let after = match &mut claim.after {

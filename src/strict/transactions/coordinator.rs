@@ -1,12 +1,12 @@
-//! Brings a transaction about.
+//! The transaction coordinator.
 //!
-//! At first all claims are asked for at once. If another transaction has one of the items, this one
-//! ends its try, gives its claims back, and tries again after a random pause. Then it asks for one
-//! claim after the other, in the order of the keys, and waits for each: so two of them never wait for
-//! each other, and one of them always comes through.
+//! The first attempt requests all write intents in parallel. On a conflict the coordinator aborts,
+//! removes its intents and retries after a random backoff. Retries acquire intents one at a time in
+//! key order, waiting for each, so transactions cannot deadlock and one always makes progress.
 //!
-//! Promises: the client gets one answer. What it is told is decided at the home item, or was never
-//! begun. Several coordinators may be at the same transaction, and each may end anywhere.
+//! Guarantees: the client gets exactly one response. The reported outcome is in the transaction
+//! record, unless the transaction never started. Several coordinators may run the same transaction,
+//! and each may crash at any point.
 
 mod claiming;
 
@@ -20,48 +20,49 @@ use super::picture::{Picture, Taken};
 use super::{Decision, Part, Step, Transaction, Try, Who};
 use claiming::unreached;
 
-/// How often the home item's leader hears of a coordinator whose claims take long, in milliseconds:
-/// after a second of silence others may end the transaction.
+/// The interval of coordinator heartbeats to the transaction record's leader, in milliseconds.
+/// After one second without a heartbeat, blocked writers may abort the transaction.
 const SIGN_MS: u64 = 300;
-/// How long after its time a client is told that there is no answer, in milliseconds: the questions
-/// end at the same time, and say more.
+/// How long after the deadline the coordinator reports a timeout, in milliseconds. Its own requests
+/// time out at the deadline and give more specific errors.
 const GRACE_MS: u64 = 20;
 
-/// What a coordinator has at hand when something happens.
+/// The clocks and the random number generator that a coordinator gets with each event.
 pub struct Means<'m> {
     pub now_ms: u64,
     /// The cluster's time, in microseconds since the Unix epoch.
     pub time_us: u64,
-    /// Gives random numbers.
+    /// The random number generator.
     pub dice: &'m mut dyn FnMut() -> u64,
 }
 
-/// What a coordinator asks of its shell.
+/// An effect that a coordinator requests from its runtime.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Deed {
-    /// Ask the leader of an item, and bring back the answer with this question.
+    /// Send a request to an item's leader, and return the response together with `step_id`.
     Ask { question: Question, request: Arc<Request>, timeout_ms: u64 },
-    /// Tell the client.
+    /// Send the final response to the client.
     Answer(Response),
 }
 
-/// What an answer is about. Items are meant by their places.
+/// Matches a response to the coordinator's request. Items are identified by their position in the
+/// transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Question {
-    /// The try, counted from 0.
+    /// The transaction attempt, counted from 0.
     round: u32,
     about: About,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum About {
-    /// All at once, in one group.
+    /// The whole transaction, sent to a single Raft group.
     Together,
     Look(usize),
-    /// Whether the transaction was sent before.
+    /// Checks whether an earlier client attempt has already decided the transaction.
     Known,
     Claim(usize),
-    /// That the coordinator is still at it.
+    /// Reports that the coordinator is still alive.
     Sign,
     Decision,
     Settle(usize),
@@ -70,20 +71,20 @@ enum About {
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Phase {
-    /// All items belong to one group, whose leader may do without claims.
+    /// All items are in one Raft group, whose leader may commit without write intents.
     Together,
     Seeing(Picture),
-    /// Asks whether the same was decided before.
+    /// The coordinator is checking whether a retried transaction is already decided.
     Looking,
     Claiming,
     Deciding(Wish),
-    /// Ends the claims on these items.
+    /// The coordinator is resolving the write intents on the items in `unresolved`.
     Settling {
         left: BTreeSet<usize>,
         committed: bool,
-        /// Whether none of them refused so far.
+        /// True if no request to resolve an intent has been rejected so far.
         is_clean: bool,
-        /// Whether the next try follows.
+        /// True if another attempt follows once the intents are resolved.
         goes_on: bool,
     },
     Resting {
@@ -93,23 +94,23 @@ enum Phase {
     Over,
 }
 
-/// What a coordinator wants to have decided.
+/// The decision that a coordinator tries to write to the transaction record.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 enum Wish {
     Commit,
-    /// An item stands in the way.
+    /// Abort, because the operation on one of the items was rejected.
     Refuse,
-    /// Another transaction does.
+    /// Abort and retry, because of a conflict with another transaction.
     TryAgain,
 }
 
-/// What is known of the claim on an item.
+/// The state of the coordinator's request for a write intent on one item.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Claimed {
     NotAsked,
     Asked,
     Got(Response),
-    /// Another transaction has the item.
+    /// Another transaction has a write intent on the item.
     Busy,
     Refused(Response),
 }
@@ -118,7 +119,7 @@ enum Claimed {
 pub struct Coordinator {
     parts: Vec<Part>,
     is_picture: bool,
-    /// Whether the client may send the same again, and whether it has done so.
+    /// True if the client may retry the transaction with the same request id.
     is_named: bool,
     is_repeated: bool,
     of: Try,
@@ -126,14 +127,14 @@ pub struct Coordinator {
     phase: Phase,
     claims: Vec<Claimed>,
     is_answered: bool,
-    /// Whether another transaction was in the way in the last try.
+    /// True if an attempt conflicted with another transaction.
     was_busy: bool,
     deadline_ms: u64,
     sign_ms: u64,
 }
 
 impl Coordinator {
-    /// Begins with a client's transaction. `attempt` names it.
+    /// Starts a client's transaction. `attempt` supplies its request id.
     pub fn begin(
         transaction: Transaction,
         attempt: &Attempt,
@@ -143,7 +144,8 @@ impl Coordinator {
     ) -> Self {
         let begun_us = match (attempt.sent_us, attempt.is_first) {
             (0, true) => means.time_us,
-            // As old as any that must be remembered.
+            // A retry without a timestamp is assumed to be as old as the deduplication retention
+            // period.
             (0, false) => means.time_us.saturating_sub(REMEMBERED_US),
             (sent_us, _) => sent_us,
         };
@@ -179,7 +181,8 @@ impl Coordinator {
         coordinator
     }
 
-    /// Whether one entry of one group's log may do for all. Operations take a while.
+    /// Returns true if all items are in one Raft group and no part needs a module call, which is
+    /// asynchronous.
     fn is_near(&self) -> bool {
         let mut parts = self.parts.iter();
         parts.all(|part| part.partition == self.of.home && part.ask.operation().is_none())
@@ -201,7 +204,7 @@ impl Coordinator {
         });
     }
 
-    /// The items belong to several groups, or need more than one step.
+    /// Starts the multi-step protocol, for a transaction that cannot commit in a single log entry.
     fn begin_apart(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
         if !self.is_picture {
             return self.claim(means, deeds);
@@ -210,7 +213,8 @@ impl Coordinator {
         self.look(means, deeds);
     }
 
-    /// Sees to the claims of a transaction that is decided, and whose coordinator is gone.
+    /// Creates a coordinator that resolves the intents of a decided transaction whose original
+    /// coordinator has failed.
     pub fn finish(
         of: Try,
         decision: Decision,
@@ -240,18 +244,18 @@ impl Coordinator {
         coordinator
     }
 
-    /// Whether nothing is left to do.
+    /// Returns true if the coordinator has no work left.
     pub fn is_over(&self) -> bool {
         self.phase == Phase::Over
     }
 
-    /// Whether it waits for the next try.
+    /// Returns true if the coordinator is waiting to start its next attempt.
     #[cfg(test)]
     pub fn rests(&self) -> bool {
         matches!(self.phase, Phase::Resting { .. })
     }
 
-    /// An answer came.
+    /// Handles the response to a request. Responses to earlier attempts are ignored.
     pub fn on_answer(
         &mut self,
         question: Question,
@@ -297,7 +301,7 @@ impl Coordinator {
         }
     }
 
-    /// Time passed.
+    /// Handles the client deadline, the retry backoff and the heartbeat timer.
     pub fn on_time(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
         if !self.is_answered && means.now_ms >= self.deadline_ms + GRACE_MS {
             self.time_out(means, deeds);
@@ -333,7 +337,7 @@ impl Coordinator {
         self.phase = Phase::Over;
     }
 
-    /// How long the client still waits.
+    /// Returns the time until the client's deadline.
     fn left_ms(&self, means: &Means<'_>) -> u64 {
         self.deadline_ms.saturating_sub(means.now_ms)
     }
@@ -363,7 +367,7 @@ impl Coordinator {
         self.ask(about, home, (step, Name([0; 16])), timeout_ms, deeds);
     }
 
-    /// Reads all items for a picture.
+    /// Starts one round of reads of all items of a read-only transaction.
     fn look(&self, means: &Means<'_>, deeds: &mut Vec<Deed>) {
         for (place, part) in self.parts.iter().enumerate() {
             let item = (part.partition, part.key.clone());
@@ -396,7 +400,8 @@ impl Coordinator {
         }
     }
 
-    /// The client's time is over.
+    /// Responds to the client after its deadline has passed, and aborts an attempt that is still
+    /// acquiring intents.
     fn time_out(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
         let response = match &self.phase {
             _ if self.is_picture => unreached(),

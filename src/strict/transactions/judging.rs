@@ -1,8 +1,8 @@
-//! What the leaders of items and of home items make of the steps of transactions.
+//! Evaluates transaction steps on the leaders of items and of transaction records.
 //!
-//! Promises: those of `judge.rs`. A claim is laid on an item that no other
-//! transaction has, and where its write is possible; it goes for its own transaction only. The first
-//! decision at a home item stays.
+//! Guarantees, in addition to those of [`evaluate`](crate::evaluate): an intent is written only if
+//! the item has no other intent and the write would succeed. An intent is resolved only for its own
+//! transaction. The first decision in a transaction record is final.
 
 use bytes::Bytes;
 
@@ -13,14 +13,14 @@ use super::super::sabotage::{Variant, broken};
 use super::claim::{After, Claim};
 use super::{Decision, HOMES, Step, Try, Who};
 
-/// For how long a home item stays when it does not matter any more, in microseconds: longer than
-/// anything that was asked before may be under way.
+/// How long a transaction record without unresolved intents is retained, in microseconds. Longer
+/// than any earlier request can be in flight.
 const KEPT_US: u64 = 20 * 60 * 1_000_000;
-/// How soon the home item's leader sees to the claims of a committed transaction, in microseconds, if
-/// its coordinator does not.
+/// The delay after which the transaction record's leader resolves the intents of a committed
+/// transaction, if the coordinator has not, in microseconds.
 const UNRELEASED_US: u64 = 5_000_000;
 
-/// Decides what becomes of a step.
+/// Evaluates a transaction step against the current state of its item or transaction record.
 pub fn judge(request: &Request, step: &Step, present: &Present<'_>) -> Outcome {
     match step {
         Step::Claim { of, ask, waits } => claim(request, (of, ask, *waits), present),
@@ -50,7 +50,8 @@ fn claim(
             false => Outcome::Told(Response::Refused(Refusal::Busy)),
         };
     }
-    // A refusal is kept at the home item, if at all.
+    // Evaluate as a first attempt, so that a rejection is not logged here. Only the transaction
+    // record stores rejections.
     let alone = Request {
         partition: request.partition,
         key: request.key.clone(),
@@ -98,7 +99,7 @@ fn settle(request: &Request, of: &Try, committed: bool, present: &Present<'_>) -
     }
 }
 
-/// There is nothing to do.
+/// Returns success for a step that has nothing to change.
 fn nothing() -> Outcome {
     Outcome::Told(Response::Written {
         verdict: Verdict::Done { version: Version(0) },
@@ -124,7 +125,7 @@ fn log(request: &Request, change: Change, present: &Present<'_>) -> Outcome {
     }
 }
 
-/// What a home item says.
+/// Decodes a transaction record. Returns `None` if the row is absent or malformed.
 pub fn read(home: Option<&Item>) -> Option<Decision> {
     home.and_then(|home| postcard::from_bytes(&home.value).ok())
 }
@@ -149,7 +150,8 @@ fn ask(request: &Request, of: &Try, who: Who, present: &Present<'_>) -> Outcome 
         Some(decision) if who == Who::Coordinator => decided(Some(Box::new(decision))),
         Some(decision) => decided(Some(Box::new(decision.short()))),
         None if who != Who::Stranger => decided(None),
-        // Nobody can decide any more, and no decision goes before the claims of what is committed.
+        // The transaction is too old to commit now, and a commit record would have outlived its
+        // intents, so it is aborted.
         None if of.begun_us < present.forgotten_us => {
             decided(Some(Box::new(Decision::aborted(of))))
         }
@@ -178,7 +180,8 @@ fn release(request: &Request, present: &Present<'_>) -> Outcome {
     }
 }
 
-/// What has to happen before an item may end whose time is over.
+/// Returns the step required before an expired transaction record may be deleted, or `None` if the
+/// item may be deleted now.
 pub fn before_end(request: &Request, present: &Present<'_>) -> Option<Outcome> {
     if request.key.table() != HOMES || broken(Variant::HomeGoesByTime) {
         return None;
@@ -187,19 +190,20 @@ pub fn before_end(request: &Request, present: &Present<'_>) -> Option<Outcome> {
     if !decision.items.is_empty() {
         return Some(Outcome::Unreleased(Box::new(decision)));
     }
-    // Whoever still comes with this transaction must be refused.
+    // Retries of the transaction must be rejected as too old before its record is deleted.
     let is_known = decision.begun_us >= present.forgotten_us;
     let until_us = decision.begun_us.checked_add(1)?;
     is_known.then_some(Outcome::Remembered { until_us })
 }
 
-/// Whether a reader has to ask the home item when it meets a claim.
+/// Returns true if a reader that encounters a write intent must query the transaction record. False
+/// only with a planted bug.
 pub fn has_to_ask(ask: &Ask) -> bool {
     let is_look = matches!(ask, Ask::Step(_));
     !(is_look && broken(Variant::PictureIgnoresClaims))
 }
 
-/// The item for a reader that met a claim, and then was told this by the home item.
+/// Returns the item that a reader sees behind a write intent, given the transaction record.
 pub fn seen(claim: Claim, decision: Option<&Decision>) -> Option<Item> {
     if broken(Variant::ClaimReadAsOld) || broken(Variant::ClaimReadAsNew) {
         return claim.left(broken(Variant::ClaimReadAsNew));
@@ -208,12 +212,12 @@ pub fn seen(claim: Claim, decision: Option<&Decision>) -> Option<Item> {
     claim.left(committed)
 }
 
-/// What a stranger is told who wants to clear a claim: whether it counts; none if that is not decided
-/// yet.
+/// Interprets the response to a blocked writer's status query. Returns whether the transaction
+/// committed, or `None` if it is undecided.
 pub fn cleared(of: &Try, response: &Response) -> Option<bool> {
     match response {
         Response::Decided(Some(decision)) => Some(decision.commits(of)),
-        // It has just been decided for the stranger.
+        // The status query has just aborted the transaction.
         Response::Written { .. } => Some(false),
         Response::Decided(None) if broken(Variant::ClaimDroppedUndecided) => Some(false),
         _ => None,

@@ -1,31 +1,32 @@
-//! Transactions: writes to items of any groups, all or none, at one moment for everybody.
+//! Atomic transactions across Raft groups, using write intents and a transaction record.
 //!
-//! A *coordinator* has the leader of each item lay a *claim* on it: a row in the place of the item,
-//! with the item as it is and as it would be. Then it decides, by one write to the *home item* of the
-//! transaction, which lies in the group of the first item, in a table that nobody sees: committed, if
-//! nothing is decided yet. That write is the moment at which all happens. Afterwards each claim is
-//! replaced by the item that it stands for.
+//! A *coordinator* has each item's leader replace the item with a *write intent*, a row that holds
+//! both the current and the provisional item. The coordinator then commits by writing the
+//! *transaction record*, unless a decision already exists. The record is stored in a hidden table
+//! in the first item's group, and writing it is the commit point. Afterwards each intent is
+//! *resolved*, that is, replaced by the resulting item.
 //!
-//! | file | what is in it |
+//! | module | contents |
 //! | --- | --- |
-//! | `coordinator.rs` | brings a transaction about, from its claims to the last of them that goes |
-//! | `picture.rs` | reads several items as they are at one moment |
-//! | `judging.rs` | what the leaders of items and of home items make of its steps |
-//! | `claim.rs` | the row of a claimed item |
-//! | `tests/model.rs` | every order of the steps of two transactions |
+//! | [`coordinator`] | drives a transaction from writing its intents to resolving them |
+//! | [`read_only`] | consistent reads of several items without intents |
+//! | [`participant`] | evaluation of transaction steps on the leaders |
+//! | [`intent`] | the row format of write intents |
+//! | `tests` | model checking of all interleavings of two transactions |
 //!
-//! Like the groups, which run all this (`groups/transacting.rs`, `groups/claims.rs`), these machines
-//! do no I/O and know no time but what they are told.
+//! These state machines do no I/O and read no clock. The [`groups`](crate::groups) module drives
+//! them.
 //!
-//! # Promises
+//! # Guarantees
 //!
-//! 1. Whoever meets a claim asks the home item, and gets the item as it was before the transaction or
-//!    as it is after it, and the same with every other item of it.
-//! 2. Every end is decided at the home item before a claim is touched, also by strangers, who clear
-//!    the claims of a coordinator that was silent for a second.
-//! 3. What is decided stays there until no claim is left, and nobody can ask for the same again.
-//! 4. An item that is checked is the same when the transaction happens.
-//! 5. The version of an item that was written is that of its claim.
+//! 1. A reader that encounters an intent consults the transaction record, and so sees all of the
+//!    transaction's writes or none.
+//! 2. The decision is recorded before any intent is resolved. This also holds for blocked writers,
+//!    which abort a transaction after one second without a coordinator heartbeat.
+//! 3. The record is retained until all intents are resolved and the transaction can no longer be
+//!    retried.
+//! 4. An item with a condition check does not change before the commit point.
+//! 5. A written item has the version of its intent.
 
 pub mod claim;
 pub mod coordinator;
@@ -39,23 +40,26 @@ use serde::{Deserialize, Serialize};
 use super::id::{ItemKey, Partition, TableId};
 use super::request::{Ask, Name, Request, Response};
 
-/// The table of the home items. Tables of clients have the hashes of their names as ids.
+/// The hidden table that holds transaction records. The ids of client tables are hashes of their
+/// names.
 pub const HOMES: TableId = TableId(u64::MAX - 0x7478);
 
-/// The most items of a client's transaction. The DynamoDB API adds one, for its token.
+/// The maximum number of items in a client's transaction. The DynamoDB API adds one for its
+/// idempotency token.
 pub const MAX_PARTS: usize = 100;
 
-/// How many names a try of a transaction takes: one for each of its items, and one for its home item.
+/// The number of request ids reserved for each transaction attempt: one per item, and one for the
+/// transaction record.
 pub(crate) const NAMES: u128 = 128;
 
-/// What is to be done at one moment. Either all parts are reads, or none is.
+/// A set of operations to execute atomically. Either all parts are reads, or none is.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Transaction {
     #[serde(deserialize_with = "crate::well_formed::nested")]
     pub parts: Vec<Part>,
 }
 
-/// What a transaction does with an item.
+/// A transaction's operation on one item.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Part {
     pub partition: Partition,
@@ -64,27 +68,28 @@ pub struct Part {
 }
 
 impl Transaction {
-    /// Whether it only reads.
+    /// Returns true if all parts are reads.
     pub fn is_picture(&self) -> bool {
         self.parts.iter().all(|part| part.ask == Ask::Get)
     }
 }
 
-/// One try of a transaction.
+/// Identifies one attempt of a transaction.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Try {
-    /// The name of its decision.
+    /// The request id of the decision, which is also the key of the transaction record.
     pub name: Name,
-    /// A hash of what is asked: another transaction under the same name has nothing to do with it.
+    /// A hash of the transaction's contents, which distinguishes it from another transaction that
+    /// reuses the id.
     pub digest: u64,
-    /// The group of the home item.
+    /// The partition that holds the transaction record.
     pub home: Partition,
     /// When the transaction was first sent, in microseconds since the Unix epoch.
     pub begun_us: u64,
 }
 
 impl Try {
-    /// The first try of a client's transaction.
+    /// Returns the first attempt of a client's transaction.
     pub fn of(request: &Request) -> Self {
         let attempt = &request.attempt;
         Try {
@@ -95,12 +100,12 @@ impl Try {
         }
     }
 
-    /// The next try of the same.
+    /// Returns the next attempt of the same transaction.
     pub fn next(self) -> Self {
         Try { name: self.nth(NAMES), ..self }
     }
 
-    /// The name of the claim on an item, by the item's place among all.
+    /// Returns the request id for the write intent on the item at this position in the transaction.
     pub fn claim(&self, place: usize) -> Name {
         self.nth(1 + place as u128)
     }
@@ -110,49 +115,52 @@ impl Try {
         Name(first.wrapping_add(nth).to_be_bytes())
     }
 
-    /// The key of the home item.
+    /// Returns the key of the transaction record.
     pub fn home_key(&self) -> ItemKey {
         ItemKey::new(HOMES, &self.name.0, None)
     }
 }
 
-/// What somebody asks who has to do with a transaction.
+/// A request of the transaction protocol, sent to the leader of an item or of a transaction record.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Step {
-    /// Lays a claim on an item, if that can be written so. `waits`: until no other transaction has it;
-    /// else that is refused at once.
+    /// Sent by the coordinator to place a write intent, if the write would succeed. If another
+    /// transaction has an intent on the item, the request waits when `waits_on_conflict` is set,
+    /// and is rejected otherwise.
     Claim {
         of: Try,
         #[serde(deserialize_with = "crate::well_formed::nested")]
         ask: Ask,
         waits: bool,
     },
-    /// Replaces a claim by what it stands for; or by what was there before, if that is not committed.
+    /// Sent after the decision to replace an intent with the new item if committed, or with the
+    /// previous item if aborted.
     Settle { of: Try, committed: bool },
-    /// Asks the home item's leader what is decided.
+    /// Sent to the leader of the transaction record to read the decision.
     Ask { of: Try, who: Who },
-    /// Decides, if nothing is decided yet.
+    /// Sent by the coordinator to write the transaction record, unless one already exists.
     Decide { of: Try, decision: Decision },
-    /// Says that all items were seen without their claims.
+    /// Sent by the coordinator once all intents are resolved, so that the transaction record may
+    /// expire.
     Release { of: Try },
-    /// Reads an item for a picture.
+    /// Sent by the coordinator of a read-only transaction to read one item.
     Look,
 }
 
-/// Who asks what is decided.
+/// The role of the sender of a transaction status query.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub enum Who {
-    /// A reader of an item with a claim.
+    /// A reader that encountered one of the transaction's write intents.
     Reader,
-    /// The coordinator, who is still at it.
+    /// The transaction's coordinator. Its query doubles as a heartbeat.
     Coordinator,
-    /// Somebody who needs the item. If nothing was heard of the coordinator for a second, the
-    /// transaction ends here.
+    /// A leader that needs an intent removed. Its query aborts the transaction if the coordinator
+    /// has sent no heartbeat for a second.
     Stranger,
 }
 
 impl Step {
-    /// Whether it changes nothing.
+    /// Returns true if the step is read-only.
     pub fn is_read(&self) -> bool {
         match self {
             Step::Look => true,
@@ -161,7 +169,7 @@ impl Step {
         }
     }
 
-    /// How many bytes of values it has.
+    /// Returns the size of the step's payload, in bytes.
     pub fn value_bytes(&self) -> usize {
         match self {
             Step::Claim { ask, .. } => match ask {
@@ -174,24 +182,24 @@ impl Step {
     }
 }
 
-/// What a home item says.
+/// The durable commit or abort decision for a transaction attempt.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct Decision {
     pub committed: bool,
-    /// See [`Try::digest`] and [`Try::begun_us`].
+    /// The hash of the transaction's contents, see [`TransactionAttempt::digest`].
     pub digest: u64,
     pub begun_us: u64,
-    /// What the client was told, for when it sends the same again. Without this an aborted transaction
-    /// is tried anew.
+    /// The responses to replay if the client retries. If `None`, an aborted transaction is
+    /// attempted again.
     #[serde(deserialize_with = "crate::well_formed::nested")]
     pub told: Option<Vec<Option<Response>>>,
-    /// The items that may have claims of it. Empty as soon as none has, or if it does not matter any
-    /// more.
+    /// The items that may still have write intents. Empty once all are resolved, or if the
+    /// transaction aborted.
     pub items: Vec<(Partition, ItemKey)>,
 }
 
 impl Decision {
-    /// The end of a try that leaves nothing behind.
+    /// Creates the record of an aborted attempt, without responses or items to resolve.
     pub fn aborted(of: &Try) -> Self {
         Decision {
             committed: false,
@@ -202,7 +210,8 @@ impl Decision {
         }
     }
 
-    /// The try that it is about, by the key and the group of its home item.
+    /// Reconstructs the attempt from the record's key and partition. Returns `None` if the key is
+    /// malformed.
     pub fn of(&self, home_key: &ItemKey, home: Partition) -> Option<Try> {
         let (_, name, _) = home_key.parts();
         Some(Try {
@@ -213,12 +222,12 @@ impl Decision {
         })
     }
 
-    /// Whether a claim of this try becomes an item.
+    /// Returns true if this record commits the write intents of `txn`.
     pub fn commits(&self, of: &Try) -> bool {
         self.committed && self.digest == of.digest
     }
 
-    /// What readers have to know.
+    /// Returns a copy without the responses and the item list, which readers do not need.
     pub fn short(&self) -> Self {
         Decision { told: None, items: Vec::new(), ..self.clone() }
     }

@@ -1,35 +1,36 @@
-//! Reads several items as they are at one moment, without claims.
+//! Read-only transactions: a consistent snapshot of several items without write intents.
 //!
-//! All are read at once, and then again. If each is the same both times, it was that between the two
-//! readings, as versions never come back. An item that is not there has none: for it, nothing in its
-//! group may have changed.
+//! All items are read in parallel, twice. Versions never repeat, so if both rounds return the same
+//! versions, all items had these values between the rounds. An absent item has no version, so the
+//! version of its whole group must be unchanged instead.
 
 use super::super::request::{Item, Response, Version};
 use super::super::sabotage::{Variant, broken};
 
-/// How often the items may turn out to have changed before they are claimed instead.
+/// How many read rounds may find changed items before the transaction falls back to write intents.
 const MAX_VAIN: u32 = 3;
 
-/// A picture that is being taken.
+/// The state of an optimistic read-only transaction.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Picture {
-    /// The items of this reading, with the versions of their groups; none if one is awaited.
+    /// The items read in this round, each with its group's version. `None` while the response is
+    /// outstanding.
     seen: Vec<Option<(Option<Item>, Version)>>,
-    /// What the last reading found.
+    /// The item and group versions from the previous round of reads.
     before: Option<Vec<(Option<Version>, Version)>>,
     vain: u32,
 }
 
-/// What comes of a reading.
+/// The state of a read-only transaction after a response.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub enum Taken {
-    /// More answers are awaited.
+    /// Some responses of this round are outstanding.
     Part,
-    /// All items as they were at one moment.
+    /// A consistent snapshot of all items.
     Whole(Vec<Option<Item>>),
-    /// Everything has to be read again.
+    /// All items must be read again to validate their versions.
     Again,
-    /// There is no moment without changes.
+    /// The items kept changing, so the transaction must lock them with write intents.
     InVain,
 }
 
@@ -38,12 +39,12 @@ impl Picture {
         Picture { seen: vec![None; items], before: None, vain: 0 }
     }
 
-    /// Whether an answer for this item is awaited.
+    /// Returns true if the response for the item at this position is outstanding.
     pub fn awaits(&self, place: usize) -> bool {
         self.seen.get(place).is_some_and(Option::is_none)
     }
 
-    /// Takes an answer, or gives it back if it is a refusal.
+    /// Records the response for one item. Returns a rejection as the error.
     pub fn take(&mut self, place: usize, response: Response) -> Result<Taken, Box<Response>> {
         let Response::Seen { item, at } = response else {
             return Err(Box::new(response));

@@ -1,7 +1,7 @@
-//! The accepting side of the peer wire: lets peers in and reads their messages.
+//! Accepts inbound peer connections and reads their messages.
 //!
-//! Each connection has two tasks. One only reads, so that nothing but new bytes wakes it. The other
-//! writes receipts, and ends both when the transport closes.
+//! Each connection has two tasks. The reader task wakes only for incoming bytes. The other task
+//! writes acknowledgements, and stops the reader when the transport shuts down.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError};
@@ -31,7 +31,7 @@ use super::proof::{Connection, Trust};
 use super::write::write;
 use super::{DIAL_TIMEOUT_MS, RECEIPT_EVERY_MS, Shared, lock};
 
-/// Why a peer's connection broke.
+/// An error that terminates an inbound peer connection.
 #[derive(Debug, thiserror::Error)]
 enum ReadError {
     #[error(transparent)]
@@ -79,12 +79,13 @@ fn admit<B>(shared: &Arc<Shared>, request: &mut Request<B>) -> Result<u32, Hands
     }
 }
 
-/// A connected peer. Its name and address are known for as long as this lives.
+/// A peer with an open inbound connection. Its name and address stay registered until this value is
+/// dropped.
 struct Guest {
     shared: Arc<Shared>,
     node: NodeId,
     connection: u64,
-    /// Runs since this node let the peer in, which is before the peer reads so.
+    /// Started when this node accepted the handshake, which is before the peer reads the response.
     agreed: Stopwatch,
     _permit: OwnedSemaphorePermit,
 }
@@ -112,7 +113,7 @@ impl Guest {
 impl Drop for Guest {
     fn drop(&mut self) {
         let mut introductions = lock(&self.shared.introductions);
-        // A peer that has connected again has also introduced itself again.
+        // If the peer has reconnected, the entry belongs to the newer connection and must stay.
         if introductions.get(&self.node).is_some_and(|(at, _)| *at == self.connection) {
             introductions.remove(&self.node);
         }
@@ -149,7 +150,7 @@ async fn serve(guest: Guest, offer: Offer, version: u32, trust: Trust, upgrade: 
         error = write_receipts(writing, &arrived) => Err(error.into()),
         () = guest.shared.closing() => Ok(()),
     };
-    // Nothing more is delivered once the guest is forgotten.
+    // Stop the reader first, so that no message is delivered after the peer is unregistered.
     listening.abort();
     match listening.await {
         Err(error) if error.is_cancelled() => tell_of_end(node, Ok(receipted)),
@@ -166,30 +167,30 @@ fn tell_of_end(node: NodeId, heard: Result<Result<(), ReadError>, JoinError>) {
     }
 }
 
-/// Delivers the messages of one peer.
+/// Decodes the messages of one inbound connection and delivers them to the node.
 struct Listener {
     shared: Arc<Shared>,
     node: NodeId,
-    /// Where the peer listens.
+    /// The peer's listen address.
     address: Address,
-    /// The cluster that the peer said it belongs to.
+    /// The cluster id that the peer sent in the handshake.
     cluster: Option<ClusterId>,
-    /// The format version that both agreed on.
+    /// The negotiated wire format version.
     version: u32,
     trust: Trust,
     io: ReadHalf<TokioIo<Upgraded>>,
-    /// How many bytes have come.
+    /// Total bytes received on this connection.
     arrived: Arc<AtomicU64>,
-    /// Runs since both sides agreed.
     agreed: Stopwatch,
 }
 
 impl Listener {
-    /// Delivers until the connection ends.
+    /// Reads and delivers messages until the connection closes.
     async fn listen(mut self) -> Result<(), ReadError> {
         let mut decoder = Decoder::new(self.version);
         let mut ages = Ages::default();
-        // When the peer wrote the bytes that are read, by its own count.
+        // The peer's latest send timestamp, in milliseconds since the handshake on the peer's
+        // clock.
         let mut sent_ms = None;
         let mut inputs = Vec::new();
         loop {
@@ -206,7 +207,7 @@ impl Listener {
             if !self.trust.holds(&self.shared.identity.closure) {
                 return Err(ReadError::OldSecret);
             }
-            // Messages before a broken frame count.
+            // Messages that precede a corrupt frame are still delivered.
             let decoded = loop {
                 let decoded = decoder.next_message();
                 if let Some(stamped_ms) = decoder.take_sent_ms() {
@@ -235,14 +236,14 @@ impl Listener {
 }
 
 impl Listener {
-    /// Tells the peer that one of its messages cannot be read here, so that its request need not
-    /// wait for an answer until its time is over.
+    /// Notifies the peer that one of its messages could not be decoded, so that its request fails
+    /// immediately instead of timing out.
     fn answer_unread(&self, error: &FrameError) {
         warn!(node = %self.node, %error, "a peer's message is passed over");
         let FrameError::NotAMessage { kind, id: Some(id), .. } = error else {
             return;
         };
-        // A node of 0.1 does not know this answer, and sends no newer messages either.
+        // Release 0.1 cannot decode `NotUnderstood`, and never sends newer message types.
         if self.version == format::FIRST {
             return;
         }
@@ -259,8 +260,8 @@ impl Listener {
     }
 }
 
-/// Writes receipts now and then, until one cannot be written. The peer reads receipts, so that this
-/// means a dead peer.
+/// Periodically acknowledges the received byte count until a write fails. A live peer always reads
+/// acknowledgements, so a failed write means that the peer is dead.
 async fn write_receipts(
     mut io: WriteHalf<TokioIo<Upgraded>>,
     arrived: &AtomicU64,

@@ -1,40 +1,41 @@
-//! Measures on a connection how long its frames were under way.
+//! Estimates how long frames were in transit on a connection, without synchronized clocks.
 //!
-//! The clocks of two nodes are not compared. Both sides begin to count when they agree on a
-//! connection: the accepting side when it answers, the dialing side when it reads that answer. The
-//! dialing side stamps frames that carry a client's time with its count, and the accepting side
-//! subtracts that from its own. The difference is the time under way and the time that the
-//! handshake's answer took. So a frame is never taken for younger than it is, apart from the drift
-//! of clocks. A frame that waited in the sockets of a network that was cut, or of a process that
-//! stood still, shows its age.
+//! Both sides start a timer at the handshake: the acceptor when it responds, the dialer when it
+//! reads the response. The dialer attaches its timer value to frames that carry a client timeout,
+//! and the acceptor subtracts that from its own timer. The difference is the transit time plus the
+//! latency of the handshake response, so a frame's age is never underestimated, apart from clock
+//! drift. This detects frames that sat in socket buffers during a network partition or a process
+//! pause.
 //!
-//! Clocks drift apart by some seconds a day. A connection carries a stamp at least every
-//! [`STAMP_EVERY_MS`], alone if need be, so that drift is never taken for age. Not promised:
-//! anything where a machine is paused together with its clock.
+//! Clocks drift by a few seconds a day. The dialer sends a timestamp at least every
+//! [`TIMESTAMP_INTERVAL_MS`], even when idle, so that drift is not mistaken for age. The estimate
+//! is not valid if a host is suspended together with its clock.
 
-/// The longest time that a connection goes without a stamp. During this time, clocks drift apart by
-/// [`DRIFT_PPM`] at most: 15 ms.
+/// Maximum interval between timestamps on a connection. At [`MAX_DRIFT_PPM`], clocks drift by at
+/// most 15 ms in this time.
 pub(super) const STAMP_EVERY_MS: u64 = 30_000;
 
-/// How much faster one clock may be than the other, in millionths: a few times the drift of a bad
-/// quartz.
+/// Maximum relative clock drift, in parts per million: several times the drift of a poor quartz
+/// oscillator.
 const DRIFT_PPM: i64 = 500;
 
-/// How often drift is allowed for: in this time it adds up to whole microseconds.
+/// Minimum interval between drift adjustments, long enough for the drift to amount to whole
+/// microseconds.
 const ALLOW_EVERY_MS: u64 = 1_000;
 
-/// What the accepting side of a connection knows of the other side's count.
+/// Estimates the transit time of inbound frames by tracking the offset between the local timer and
+/// the sender's.
 #[derive(Debug, Default)]
 pub(super) struct Ages {
-    /// The least by which this side's count is ahead, in microseconds.
+    /// Lower bound on how far the local timer is ahead of the sender's, in microseconds.
     ahead_us: i64,
-    /// The time up to which drift has been allowed for.
+    /// Local time of the last drift adjustment.
     allowed_ms: u64,
 }
 
 impl Ages {
-    /// The age in milliseconds of a frame that the other side wrote at `sent_ms` by its count, and
-    /// that this side reads at `now_ms` by its own.
+    /// Returns the age in milliseconds of a frame sent at `sent_ms` (sender's timer) and read at
+    /// `now_ms` (local timer).
     pub fn age_ms(&mut self, sent_ms: u32, now_ms: u64) -> u64 {
         let elapsed_ms = now_ms.saturating_sub(self.allowed_ms);
         if elapsed_ms >= ALLOW_EVERY_MS {
@@ -42,7 +43,8 @@ impl Ages {
             self.ahead_us += elapsed_ms * DRIFT_PPM / 1_000;
             self.allowed_ms = now_ms;
         }
-        // The counts of a connection that is open for weeks wrap around, both at once.
+        // The 32-bit timers of both sides wrap around together when a connection stays open for
+        // weeks.
         let apart_ms = (now_ms as u32).wrapping_sub(sent_ms).cast_signed();
         let apart_us = i64::from(apart_ms) * 1_000;
         self.ahead_us = self.ahead_us.min(apart_us);
@@ -57,7 +59,7 @@ mod tests {
     #[test]
     fn what_waited_shows_its_age_and_what_did_not_is_young() {
         let mut ages = Ages::default();
-        // The handshake's answer took 3 ms, and each frame takes 2.
+        // The handshake response took 3 ms, and each frame takes 2 ms.
         assert_eq!(ages.age_ms(100, 105), 5);
         assert_eq!(ages.age_ms(200, 205), 5);
         assert!((11_990..=12_003).contains(&ages.age_ms(300, 12_303)));
@@ -74,7 +76,7 @@ mod tests {
         for drift_ppm in [-200_i64, 0, 200] {
             let mut ages = Ages::default();
             let mut now_ms = 0;
-            // Two months, which is longer than a count of 32 bits lasts.
+            // Run for two months, so that the 32-bit millisecond timer wraps around.
             while now_ms < 60 * 24 * 3_600_000 {
                 now_ms += STAMP_EVERY_MS;
                 let sent_ms = now_ms as i64 + now_ms as i64 * drift_ppm / 1_000_000;

@@ -1,9 +1,9 @@
-//! Asks the node at an address about a name, before this node takes part in anything.
+//! Queries a peer for its record of this node's name, before this node joins the cluster.
 //!
-//! A question is a handshake with one header more, `Kinfold-Asks`. Nodes that know the header
-//! answer with a [`Testimony`] as JSON, and upgrade nothing. A node of 0.1 takes the question for a
-//! handshake: it refuses its own name with 409, or lets the asking node in. That node then leaves
-//! at once, and reads in `GET /v1/cluster` where the name is.
+//! The query is a handshake request with the extra header `Kinfold-Asks`. The peer responds with a
+//! [`PeerReport`] in JSON and does not upgrade the connection. Release 0.1 treats the query as a
+//! normal handshake: it returns 409 if the name is its own, and otherwise accepts. In that case the
+//! querying node disconnects and looks the name up in `GET /v1/cluster`.
 
 use std::io::{self, ErrorKind};
 use std::time::Duration;
@@ -25,20 +25,20 @@ use crate::protocol::effect::Address;
 use crate::protocol::membership::Status;
 use crate::protocol::membership::admission::{Known, Reply, Testimony};
 
-/// How long the whole question may take.
+/// Timeout for the entire query, including the connection attempt.
 const PATIENCE: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
 const ASKS: &str = "kinfold-asks";
-/// The most that is read of an answer: a list of members takes 300 bytes for each.
+/// Maximum response size. A member list takes about 300 bytes per member.
 const MAX_ANSWER_BYTES: usize = 1 << 20;
 
-/// The name that a request asks about, if it is such a question.
+/// Returns the node name for which a peer report is requested, or `None` for any other request.
 pub fn asked_about(headers: &HeaderMap) -> Option<String> {
     headers.get(ASKS)?;
     let offer = handshake::read_offer(headers).ok()?;
     Some(offer.name.to_string())
 }
 
-/// The answer to such a question.
+/// Builds the JSON response that carries a peer report.
 pub fn answer(testimony: &Testimony) -> Response<Full<Bytes>> {
     let text = serde_json::to_vec(testimony).expect("a testimony encodes into memory");
     let mut response = Response::new(Full::from(text));
@@ -47,12 +47,12 @@ pub fn answer(testimony: &Testimony) -> Response<Full<Bytes>> {
     response
 }
 
-/// The answer to a peer that dials a node which takes part in nothing.
+/// Builds the 503 response that peers get while this node is not participating in the cluster.
 pub fn keep_off() -> Response<Full<Bytes>> {
     HandshakeError::TakesNoPart.to_response()
 }
 
-/// Asks the node at this address about this node's name.
+/// Queries the node at `address` for its record of this node's name.
 pub async fn ask(identity: &Identity, address: &Address) -> Reply {
     match timeout(PATIENCE, ask_there(identity, address)).await {
         Ok(Ok(Some(said))) => Reply::Says(Box::new(said)),
@@ -61,16 +61,16 @@ pub async fn ask(identity: &Identity, address: &Address) -> Reply {
     }
 }
 
-/// Whether the error says that no process listens, or that there is no such host.
+/// Returns true if the connection was refused or the host name does not resolve.
 fn is_nobody(error: &io::Error) -> bool {
-    // Names that do not resolve have no kind of their own.
+    // DNS failures have no dedicated `ErrorKind`.
     error.kind() == ErrorKind::ConnectionRefused
         || error.raw_os_error().is_none() && error.to_string().contains("lookup address")
 }
 
 async fn ask_there(identity: &Identity, address: &Address) -> io::Result<Option<Testimony>> {
     let versions: Vec<u32> = (format::FIRST..=format::NEWEST).collect();
-    // A node that belongs to no cluster is answered by every node.
+    // Omit the cluster id: every node accepts a handshake that has none.
     let nobody = Identity::new(&identity.name, &identity.address);
     let Some(mut request) = handshake::request::<Empty<Bytes>>(&nobody, &versions, address) else {
         return Ok(None);
@@ -100,7 +100,7 @@ async fn ask_there(identity: &Identity, address: &Address) -> io::Result<Option<
     Ok(said)
 }
 
-/// What the refusal of a node of 0.1 means.
+/// Builds the default peer report for a node running release 0.1, which cannot send one.
 fn of_first(name: &str) -> Testimony {
     Testimony {
         name: name.into(),
@@ -114,8 +114,9 @@ fn of_first(name: &str) -> Testimony {
     }
 }
 
-/// Where a node of 0.1 knows this node's name. Such a node says nothing of its lives, and so proves
-/// nothing about the directory.
+/// Looks up this node's name in the member list of a peer running release 0.1. Returns `None` if
+/// the name is not listed or the request fails. That release does not report incarnations, so the
+/// record cannot show whether the local data directory is stale.
 async fn where_known(identity: &Identity, address: &Address) -> Option<Known> {
     let mut request = Request::new(Empty::<Bytes>::new());
     *request.uri_mut() = Uri::from_static("/v1/cluster");
@@ -136,7 +137,7 @@ async fn where_known(identity: &Identity, address: &Address) -> Option<Known> {
     })
 }
 
-/// Sends one request, on a connection of its own, and reads the whole answer.
+/// Sends one request on a new connection and reads the full response.
 async fn send(
     identity: &Identity,
     address: &Address,
@@ -159,7 +160,7 @@ async fn send(
         let body = body.map_err(io::Error::other)?.to_bytes();
         Ok(Response::from_parts(head, body))
     };
-    // The connection ends with the answer, however the other side ends it.
+    // Only the response matters. Ignore any error with which the peer closes the connection.
     let mut exchange = std::pin::pin!(exchange);
     let mut driver = std::pin::pin!(driver);
     tokio::select! {

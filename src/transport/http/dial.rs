@@ -1,9 +1,9 @@
-//! The task behind a link: it dials, writes the messages that wait, and gives back those that it
-//! cannot write.
+//! The task of an outbound link: connects to the peer, writes queued messages, and reports those
+//! that it cannot write as undelivered.
 //!
-//! It dials, and writes until the connection ends. After a failure it gives all messages back for
-//! [`BACKOFF_MS`], or until the peer itself connects. Then it ends if no message waits, or else
-//! dials again. A link without traffic stays connected.
+//! After a connection failure, the task reports all messages as undelivered for
+//! [`RECONNECT_BACKOFF_MS`], or until the peer connects to this node. It then exits if the queue is
+//! empty, and reconnects otherwise. Idle connections stay open.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -32,21 +32,20 @@ use super::reach::reach;
 use super::write::write;
 use super::{BACKOFF_MS, DIAL_TIMEOUT_MS, DRAIN_MS, STALL_MS, Shared};
 
-/// How long it may take until both sides have agreed on a connection.
+/// Timeout for connecting to a peer and completing the handshake.
 const PATIENCE: Duration = Duration::from_millis(DIAL_TIMEOUT_MS);
-/// About how many bytes of frames one write gathers: everything that waits, in all but the largest
-/// rushes.
+/// Target size of one batched write. It covers the entire queue except in the largest bursts.
 const WRITE_BYTES: usize = 1 << 20;
-/// A write buffer that grew beyond this for a large frame is given back.
+/// A write buffer that has grown beyond this capacity is freed after the write.
 const KEEP_BYTES: usize = 2 * WRITE_BYTES;
-/// Room for more letters than this is given back, too.
+/// A batch's message vector is freed after the write if its capacity exceeds this.
 const KEEP_LETTERS: usize = 1024;
-/// How much of a refusal's text is read.
+/// Maximum body size read from a handshake rejection.
 const MAX_REFUSAL_BYTES: usize = 4096;
-/// Receipts are eight bytes: room for a minute of them.
+/// Holds about a minute of 8-byte acknowledgements.
 const RECEIPTS_BYTES: usize = 1024;
 
-/// Why a dial failed.
+/// An error while connecting to a peer.
 #[derive(Debug, thiserror::Error)]
 enum DialError {
     #[error("no connection within {DIAL_TIMEOUT_MS} ms")]
@@ -74,36 +73,37 @@ impl From<AskError> for DialError {
     }
 }
 
-/// A connection that both sides agreed on.
+/// An outbound peer connection that has completed the handshake.
 struct Connection {
     io: TokioIo<Upgraded>,
     peer: NodeId,
-    /// The format version that both agreed on.
+    /// The negotiated wire format version.
     version: u32,
-    /// The cluster that this node said it belongs to.
+    /// The cluster id that this node sent in the handshake.
     met_as: Option<ClusterId>,
-    /// The secrets that this node had at the handshake.
+    /// The cluster secrets that this node held at the time of the handshake.
     trust: Trust,
-    /// Runs since both sides agreed, if the peer reads stamps.
+    /// Time since the handshake; `None` if the peer does not support frame timestamps.
     agreed: Option<Stopwatch>,
-    /// Whether a stamp was written since the last check.
+    /// Whether a timestamp has been written since the last stall check.
     has_stamped: bool,
-    /// Bytes of frames that were written, and receipted, in the connection's life.
+    /// Total frame bytes written on this connection.
     written: u64,
     receipted: u64,
     receipts: BytesMut,
 }
 
-/// Why writing to a peer ended.
+/// The reason for closing an outbound connection.
 enum End {
     Broken,
-    /// Since the handshake this node joined a cluster or changed its secrets, or its cluster began
-    /// to use something that the peer's release does not know. A new handshake tells the peer.
+    /// A new handshake is needed: this node joined a cluster or changed its secrets, or the cluster
+    /// now requires a newer wire version than was negotiated.
     Outdated,
     Closing,
 }
 
-/// The task of one link.
+/// Runs a link's loop of connecting, writing and backing off. Returns on shutdown, or if the queue
+/// is empty after a backoff.
 pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>) {
     loop {
         let dialed = tokio::select! {
@@ -118,7 +118,7 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>) {
                 End::Outdated => continue,
                 End::Closing => return give_back_all(&shared, &link),
             },
-            // A node is there and refuses to talk: the operator has to know.
+            // The peer is reachable but the handshake failed, which needs the operator's attention.
             Err(
                 error @ (DialError::Refused { .. } | DialError::Handshake(_) | DialError::Proof(_)),
             ) => {
@@ -127,7 +127,8 @@ pub(super) async fn run(shared: Arc<Shared>, link: Arc<Link>) {
                     warn!(%address, %error, "a peer and this node will not talk");
                 }
             }
-            // No node is there: the machine logs that when it takes the node for dead.
+            // Debug level is enough: the failure detector logs when it marks an unreachable node as
+            // down.
             Err(error) => debug!(address = %link.address(), %error, "a peer cannot be reached"),
         }
         back_off(&shared, &link).await;
@@ -151,13 +152,15 @@ async fn back_off(shared: &Shared, link: &Link) {
     loop {
         give_back_all(shared, link);
         tokio::select! {
-            // A peer that has connected waits for answers. They come after its introduction, and
-            // the task dials for them instead of giving them back.
+            // A peer that has just connected expects responses, which are queued after this
+            // notification. Check it first, so that the task reconnects instead of failing those
+            // responses.
             biased;
             () = &mut met => return,
             () = &mut over => return,
             () = shared.closing() => return,
-            // Messages that other tasks send in this turn are given back together with this one.
+            // Yield, so that messages that other tasks are about to queue are failed in the same
+            // batch.
             () = link.filled() => tokio::task::yield_now().await,
         }
     }
@@ -235,8 +238,8 @@ async fn talk(shared: &Shared, link: &Link, mut connection: Connection) -> End {
     end.unwrap_or(End::Broken)
 }
 
-/// Writes until the connection is of no more use. Messages that were taken from the queue and not
-/// written have been given back.
+/// Writes queued messages until the connection fails or must be closed. Messages that were dequeued
+/// but not written are reported as undelivered.
 async fn talk_on(
     shared: &Shared,
     link: &Link,
@@ -246,7 +249,7 @@ async fn talk_on(
     let mut closing = std::pin::pin!(shared.closing());
     let mut stall_check = interval(Duration::from_millis(STALL_MS));
     stall_check.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    // What had been written and receipted at the last check.
+    // Bytes written and bytes acknowledged as of the last stall check.
     let mut last_check = (0, 0);
     let mut unstamped_checks = 0;
     loop {
@@ -260,7 +263,7 @@ async fn talk_on(
         if write_batch(shared, link, connection, &mut batch).await? {
             continue;
         }
-        // Receipts come before the check, which reads them.
+        // Process acknowledgements before the stall check, which depends on them.
         tokio::select! {
             biased;
             read = connection.io.read_buf(&mut connection.receipts) => {
@@ -271,8 +274,8 @@ async fn talk_on(
             }
             () = link.filled() => {}
             () = &mut closing => {
-                // Other tasks may still queue messages, but more slowly than this loop writes them,
-                // so that it ends.
+                // This loop terminates: other tasks may still queue messages, but more slowly than
+                // it writes them.
                 while write_batch(shared, link, connection, &mut batch).await? {
                     if link.waiting().0 == 0 {
                         break;
@@ -302,13 +305,13 @@ async fn talk_on(
     }
 }
 
-/// What one write gathers. A connection has one batch, whose memory is used again.
+/// The messages sent in one socket write. Each connection reuses a single batch's buffers.
 #[derive(Default)]
 struct Batch {
     letters: Vec<Letter>,
-    /// The letters' frames, one after the other.
+    /// The encoded frames of `messages`, concatenated.
     frames: BytesMut,
-    /// Where each letter's frame ends.
+    /// The end offset of each message's frame in `frames`.
     ends: Vec<usize>,
 }
 
@@ -327,8 +330,8 @@ impl Batch {
     }
 }
 
-/// Writes some of the waiting messages, as one write if the kernel takes it. False if nothing
-/// waited.
+/// Writes one batch of queued messages, in a single system call if possible. Returns false if the
+/// queue was empty.
 async fn write_batch(
     shared: &Shared,
     link: &Link,
@@ -359,7 +362,7 @@ async fn write_batch(
             letter.message.spend(posted.elapsed_ms());
         }
         match letter.message.time_left_ms() {
-            // Its client has given up.
+            // The client's timeout has already expired.
             Some(0) => {
                 shared.give_back(batch.letters.remove(at));
                 continue;
@@ -382,7 +385,8 @@ async fn write_batch(
         }
     }
     if let Err((written, error)) = write(&mut connection.io, &batch.frames).await {
-        // A peer cannot act on a frame that did not leave in full.
+        // The peer cannot process a partially written frame, so it is safe to report it as
+        // undelivered.
         for (letter, end) in batch.letters.drain(..).zip(&batch.ends) {
             if *end > written {
                 shared.give_back(letter);
@@ -395,7 +399,7 @@ async fn write_batch(
     Ok(true)
 }
 
-/// Logs that a message cannot be sent, and what to do about it.
+/// Logs why a message could not be encoded, and advises an upgrade if the peer is too old.
 fn tell_of_unsaid(link: &Link, connection: &Connection, error: &FrameError) {
     let (address, peer) = (link.address(), connection.peer);
     match error {
@@ -408,7 +412,7 @@ fn tell_of_unsaid(link: &Link, connection: &Connection, error: &FrameError) {
 }
 
 impl Connection {
-    /// Stamps the frames that follow with the present count.
+    /// Appends a timestamp that applies to the following frames, if the peer supports timestamps.
     fn stamp(&mut self, frames: &mut BytesMut) {
         if let Some(agreed) = &self.agreed {
             frame::stamp(agreed.elapsed_ms() as u32, frames);
@@ -425,13 +429,13 @@ impl Connection {
             }
             self.receipted = receipted;
         }
-        // Makes room again in the same buffer.
+        // Reclaims the consumed space without reallocating.
         self.receipts.reserve(RECEIPTS_BYTES);
         Ok(())
     }
 
-    /// Ends the connection so that the peer can read all of it: a socket that is closed with unread
-    /// receipts would be reset. True if the peer has read it all.
+    /// Shuts down the write half and drains the read half, because closing a socket with unread
+    /// acknowledgements would reset it and lose data. Returns true if the peer read everything.
     async fn finish(&mut self) -> bool {
         let finishing = async {
             self.io.shutdown().await?;
@@ -441,7 +445,7 @@ impl Connection {
         };
         match timeout(Duration::from_millis(DRAIN_MS), finishing).await {
             Ok(Ok(())) => true,
-            // Under TLS, a peer that has read all and closes ends the stream in this way.
+            // With TLS, a peer that closes after reading everything causes `UnexpectedEof`.
             Ok(Err(error)) if error.kind() == std::io::ErrorKind::UnexpectedEof => true,
             Ok(Err(error)) => {
                 debug!(peer = %self.peer, %error, "a connection broke while it was closed");

@@ -1,6 +1,6 @@
-//! The upgrade: the headers that the two sides exchange, and the decision whether a peer is let in.
+//! The HTTP upgrade handshake between peers: builds, parses and validates its headers.
 //!
-//! These are pure functions from headers to headers, or to a refusal with a reason.
+//! The functions do no I/O. They return headers, or a rejection with a reason.
 //!
 //! ```text
 //! GET /internal/v1/peer HTTP/1.1          HTTP/1.1 101 Switching Protocols
@@ -9,15 +9,15 @@
 //! Kinfold-Node: a                         Kinfold-Node: b
 //! Kinfold-Address: 127.0.0.1:8101         Kinfold-Cluster: 00f3…
 //! Kinfold-Cluster: none                   Kinfold-Wire-Version: 1
-//! Kinfold-Wire-Versions: 1                 Kinfold-Reads: stamps
+//! Kinfold-Wire-Versions: 1                Kinfold-Reads: stamps
 //! ```
 //!
-//! Names and addresses are percent-encoded, since a header holds no UTF-8. A node that belongs to
-//! no cluster says `none` and is let in everywhere: it may be about to join. Two nodes of different
-//! clusters never talk. The wire version is the [format version](crate::format) of the frames: the
-//! greatest that both speak, and neither speaks one that is older than its cluster's catalog
-//! allows. An accepting side that reads [stamps](crate::format::frame) says so; releases before 0.3
-//! do not.
+//! Names and addresses are percent-encoded, because headers cannot hold UTF-8. A node that has not
+//! joined a cluster sends `none` and is accepted by any node, so that it can join. Nodes of
+//! different clusters reject each other. The wire version is the highest [format
+//! version](crate::format) that both sides support; neither offers a version older than its
+//! cluster's catalog allows. `Kinfold-Reads: stamps` advertises support for [frame
+//! timestamps](crate::format::frame), which releases before 0.3 lack.
 
 use std::sync::Arc;
 
@@ -33,9 +33,9 @@ use crate::protocol::id::{ClusterId, NodeId};
 
 use super::{Connection, Identity};
 
-/// The path at which peers connect.
+/// The HTTP path for peer connections.
 pub const PEER_PATH: &str = "/internal/v1/peer";
-/// The protocol to which peers upgrade.
+/// The protocol name in a peer handshake's `Upgrade` header.
 pub const PEER_PROTOCOL: &str = "kinfold-peer/1";
 
 pub(super) const NODE: &str = "kinfold-node";
@@ -44,20 +44,20 @@ pub(super) const CLUSTER: &str = "kinfold-cluster";
 pub(super) const VERSION: &str = "kinfold-wire-version";
 const VERSIONS: &str = "kinfold-wire-versions";
 const NO_CLUSTER: &str = "none";
-/// The header that names what the accepting side reads besides messages.
+/// The header in which the acceptor advertises optional protocol features.
 const READS: &str = "kinfold-reads";
 const STAMPS: HeaderValue = HeaderValue::from_static("stamps");
 
-/// The longest name or address that a handshake may carry, in bytes once
-/// decoded: host names end at 253.
+/// Maximum decoded length of a node name or address in a handshake. Host names are at most 253
+/// bytes.
 const MAX_TEXT_BYTES: usize = 512;
-/// How many wire versions a peer may offer; a node reads every version that it
-/// ever wrote, so the list only grows by one per change of the wire.
+/// Maximum number of wire versions that a peer may offer. Nodes support all past versions, so the
+/// list grows by one with each wire format change.
 const MAX_VERSIONS: usize = 64;
 
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
 
-/// Why two nodes refuse to talk.
+/// The reason for rejecting a peer handshake.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum HandshakeError {
     #[error(
@@ -89,7 +89,7 @@ pub enum HandshakeError {
     TakesNoPart,
 }
 
-/// Advises which of two nodes to upgrade, and to what.
+/// Returns advice on which node to upgrade when two nodes have no wire version in common.
 fn advice(peer: &str, theirs: &[u32], ours: &[u32]) -> String {
     match (theirs.iter().max(), ours.iter().min()) {
         (Some(newest), Some(oldest)) if newest < oldest => format!(
@@ -113,7 +113,7 @@ impl HandshakeError {
         }
     }
 
-    /// The refusal for the other side, as `application/problem+json`.
+    /// Converts the error to an `application/problem+json` response for the peer.
     pub fn to_response(&self) -> Response<Full<Bytes>> {
         let (status, code) = self.status_and_code();
         let mut response = problem(status, code, &self.to_string());
@@ -126,7 +126,7 @@ impl HandshakeError {
     }
 }
 
-/// A refusal with a text for the other side's log.
+/// Builds an `application/problem+json` response. The peer logs `detail`.
 pub(super) fn problem(status: StatusCode, code: &str, detail: &str) -> Response<Full<Bytes>> {
     let problem = serde_json::json!({
         "type": "about:blank",
@@ -142,7 +142,7 @@ pub(super) fn problem(status: StatusCode, code: &str, detail: &str) -> Response<
     response
 }
 
-/// What the dialing side says of itself.
+/// The dialer's identity and supported wire versions.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Offer {
     pub name: Arc<str>,
@@ -157,13 +157,13 @@ impl Offer {
     }
 }
 
-/// What the accepting side says of itself.
+/// The acceptor's identity and the negotiated wire version.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct Answer {
     pub name: Arc<str>,
     pub cluster: Option<ClusterId>,
     pub version: u32,
-    /// Whether it reads stamps.
+    /// Whether the acceptor can decode frame timestamps.
     pub reads_stamps: bool,
 }
 
@@ -216,8 +216,8 @@ fn asks_for_upgrade(headers: &HeaderMap) -> bool {
     has_token(CONNECTION, "upgrade") && has_token(UPGRADE, PEER_PROTOCOL)
 }
 
-/// The request that opens a connection to the node at `host`; none when the
-/// address cannot stand in a header.
+/// Builds the handshake request for the node at `host`. Returns `None` if the address is not a
+/// valid header value.
 pub(super) fn request<B: Default>(
     identity: &Identity,
     versions: &[u32],
@@ -237,7 +237,7 @@ pub(super) fn request<B: Default>(
     Some(request)
 }
 
-/// Reads what the dialing side says of itself.
+/// Parses the headers of a handshake request.
 pub(super) fn read_offer(headers: &HeaderMap) -> Result<Offer, HandshakeError> {
     if !asks_for_upgrade(headers) {
         return Err(HandshakeError::NotAnUpgrade);
@@ -258,7 +258,7 @@ pub(super) fn read_offer(headers: &HeaderMap) -> Result<Offer, HandshakeError> {
     })
 }
 
-/// Whether a node of this name may talk to this one.
+/// Rejects a peer that has this node's name or belongs to a different cluster.
 pub(super) fn check_peer(
     identity: &Identity,
     name: &Arc<str>,
@@ -278,8 +278,7 @@ pub(super) fn check_peer(
     }
 }
 
-/// Accepts or refuses an offer. Returns the wire version that both will speak, the greatest in
-/// common.
+/// Validates a handshake request and returns the highest wire version that both sides support.
 pub(super) fn judge(
     identity: &Identity,
     versions: &[u32],
@@ -294,7 +293,7 @@ pub(super) fn judge(
     })
 }
 
-/// The answer that lets a peer in.
+/// Builds the 101 response that accepts a handshake.
 pub(super) fn welcome(identity: &Identity, version: u32) -> Response<Full<Bytes>> {
     let mut response = Response::new(Full::default());
     *response.status_mut() = StatusCode::SWITCHING_PROTOCOLS;
@@ -306,7 +305,7 @@ pub(super) fn welcome(identity: &Identity, version: u32) -> Response<Full<Bytes>
     response
 }
 
-/// How the accepting side introduces itself.
+/// Builds the response headers with this node's name, cluster id and wire version.
 fn introduction(identity: &Identity, version: u32) -> HeaderMap {
     let mut headers = HeaderMap::new();
     headers.insert(NODE, escape(&identity.name));
@@ -316,14 +315,14 @@ fn introduction(identity: &Identity, version: u32) -> HeaderMap {
 }
 
 impl Identity {
-    /// Whether to answer a peer's request. The peer may have to prove first that it belongs to the
-    /// cluster; the error is the answer that asks for this.
+    /// Authenticates a peer's request if a cluster secret is configured. The error is the challenge
+    /// or rejection to send back.
     pub fn admit<B>(&self, request: &Request<B>) -> Result<(), Box<Response<Full<Bytes>>>> {
         if self.closure.secrets.is_none() {
             return Ok(());
         }
         let offer = read_offer(request.headers()).map_err(|error| Box::new(error.to_response()))?;
-        // The version that both will speak; 0 where there is none, which is refused later.
+        // Use version 0 if negotiation fails; the handshake is then rejected after authentication.
         let versions = self.versions(format::NEWEST);
         let version = judge(self, &versions, &offer).unwrap_or(0);
         let connection = request.extensions().get::<Arc<Connection>>();
@@ -332,7 +331,7 @@ impl Identity {
     }
 }
 
-/// Reads the accepting side's answer, once that said 101, if this node agrees to it.
+/// Parses and validates the headers of the acceptor's 101 response.
 pub(super) fn read_answer(
     identity: &Identity,
     versions: &[u32],

@@ -1,8 +1,7 @@
-//! The queue in front of one peer address.
+//! The outbound message queue for one peer address.
 //!
-//! Promises: it holds at most [`MAX_QUEUED_MESSAGES`] messages and [`MAX_QUEUED_BYTES`] bytes of
-//! frames; messages leave it in the order in which they came; no message is queued once it has
-//! ended.
+//! Guarantees: the queue is FIFO, holds at most [`MAX_QUEUED_MESSAGES`] messages and
+//! [`MAX_QUEUED_BYTES`] bytes of frames, and accepts no messages once closed.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -16,23 +15,23 @@ use crate::protocol::message::Message;
 
 use super::{MAX_QUEUED_BYTES, MAX_QUEUED_MESSAGES, lock};
 
-/// A message on its way out.
+/// An outbound message waiting to be written to a peer.
 #[derive(Debug)]
 pub(super) struct Letter {
-    /// The node that the letter is for; none for the node at the address, whichever it is.
+    /// The intended recipient, or `None` for whichever node listens at the address.
     pub to: Option<NodeId>,
     pub message: Message,
-    /// The length of its frame.
+    /// The size of the encoded frame.
     pub bytes: usize,
-    /// Runs since the letter was posted, if it carries a client's time.
+    /// Measures the time spent in the queue. Set only if the message carries a client timeout.
     pub posted: Option<Stopwatch>,
 }
 
-/// The result of posting a letter.
+/// The result of adding a message to a link's queue.
 pub(super) enum Posted {
     Queued,
     Full(Letter),
-    /// The link's task is gone: find or make another link.
+    /// The link's task has exited. The caller must look up or create a new link.
     Ended(Letter),
 }
 
@@ -47,7 +46,7 @@ pub(super) struct Link {
     address: Address,
     queue: Mutex<Queue>,
     wake: Notify,
-    /// Notified when the peer at the address has connected to this node.
+    /// Notified when the peer at `address` opens a connection to this node.
     met: Notify,
 }
 
@@ -60,7 +59,7 @@ impl Link {
         &self.address
     }
 
-    /// How many messages, and bytes of frames, wait.
+    /// Returns the number of queued messages and their total size in bytes.
     pub fn waiting(&self) -> (usize, usize) {
         let queue = lock(&self.queue);
         (queue.letters.len(), queue.bytes)
@@ -80,15 +79,15 @@ impl Link {
         queue.letters.push_back(letter);
         let is_first = queue.letters.len() == 1;
         drop(queue);
-        // The task is awake for later messages, or about to look for them.
+        // If the queue was not empty, the writer task has already been woken.
         if is_first {
             self.wake.notify_one();
         }
         Posted::Queued
     }
 
-    /// Takes the oldest letters, about `bytes` of frames but at least one if any
-    /// waits.
+    /// Moves the oldest messages into `batch` until it has `target_bytes` of frames or the queue is
+    /// empty.
     pub fn take(&self, bytes: usize, into: &mut Vec<Letter>) {
         let mut queue = lock(&self.queue);
         let mut taken = 0;
@@ -102,24 +101,24 @@ impl Link {
         queue.bytes -= taken;
     }
 
-    /// Returns once a letter has come to an empty queue since the last call. It may also return
-    /// without one.
+    /// Waits until the queue has become non-empty since the last call. May wake spuriously.
     pub async fn filled(&self) {
         self.wake.notified().await;
     }
 
-    /// Says that the peer is there, so that the task dials it at once.
+    /// Signals that the peer is up, so that the link's task ends its backoff and reconnects
+    /// immediately.
     pub fn meet(&self) {
-        // A task that is not waiting needs no notice later.
+        // Store no permit: the notification matters only to a task that is backing off now.
         self.met.notify_waiters();
     }
 
-    /// Returns when [`Link::meet`] is called.
+    /// Waits until [`Link::notify_peer_connected`] is called.
     pub async fn met(&self) {
         self.met.notified().await;
     }
 
-    /// Ends the queue for good, unless something waits in it.
+    /// Closes the queue permanently if it is empty. Returns whether it is now closed.
     pub fn end_if_empty(&self) -> bool {
         let mut queue = lock(&self.queue);
         queue.ended = queue.letters.is_empty();

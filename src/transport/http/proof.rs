@@ -1,18 +1,20 @@
-//! Peers prove to each other that they hold the cluster's secret, before they say anything else.
+//! Mutual challenge-response authentication between peers, based on the shared cluster secret.
 //!
 //! ```text
-//! dialling                                 accepting
+//! dialer                                   acceptor
 //! GET …, Kinfold-Nonce: D ───────────────▶
-//!          ◀──────── 401, Kinfold-Nonce: A, Kinfold-Proof: one for each of its secrets
-//! the same, Kinfold-Proof: with one that both hold ──▶
-//!          ◀──────────────────────────── what the request is answered
+//!          ◀──────── 401, Kinfold-Nonce: A, Kinfold-Proof: one per secret
+//! same request, Kinfold-Proof: for a common secret ──▶
+//!          ◀──────────────────────────── response to the request
 //! ```
 //!
-//! A proof is an HMAC over the role, both nonces, both names and clusters, the format version and,
-//! under TLS, the value that identifies the session. So a proof cannot be sent back, sent again, or
-//! passed on to another session. Promises: in mode `enforce` a peer without a proof is told nothing
-//! but this, and nothing is taken from it; in mode `warn` peers without a proof are counted. Not
-//! promised without TLS: that the peer that proved the secret is the one that speaks afterwards.
+//! A proof is an HMAC over the role, both nonces, both node names and cluster ids, the wire version
+//! and, with TLS, the channel binding. It therefore cannot be reflected, replayed or relayed to
+//! another session.
+//!
+//! Guarantees: in `enforce` mode, an unauthenticated peer receives only the challenge or a
+//! rejection, and none of its messages are accepted. In `warn` mode, unauthenticated peers are
+//! counted. Without TLS, a connection can still be hijacked after authentication.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -36,44 +38,45 @@ use super::repeated::Repeated;
 
 const NONCE: HeaderName = HeaderName::from_static("kinfold-nonce");
 const PROOF: HeaderName = HeaderName::from_static("kinfold-proof");
-/// Sent instead of a proof by a peer that has no secret in common.
+/// The value of the proof header when the dialer has no secret in common with the acceptor.
 const NONE: &str = "none";
-/// How much is read of the answer that asks for a proof.
+/// Maximum body size read from an authentication challenge.
 const MAX_CHALLENGE_BYTES: usize = 4096;
 
 type Nonce = [u8; 16];
 
-/// How peers are treated: what this node proves, and what happens to peers that prove nothing.
-/// Clones share it.
+/// Authenticates peers according to the access mode and the cluster secrets. Clones share their
+/// state.
 #[derive(Clone, Debug, Default)]
 pub struct Closure {
     pub mode: Mode,
-    /// None in mode `off`.
+    /// The cluster secrets; `None` if authentication is off.
     pub secrets: Option<Shared>,
     unproven: Arc<AtomicU64>,
     told: Arc<Repeated>,
 }
 
-/// What is known of one connection from one request to the next.
+/// Peer authentication state that persists across the requests on one inbound connection.
 #[derive(Debug, Default)]
 pub struct Connection {
-    /// The value that identifies its TLS session.
+    /// The TLS channel binding; `None` on a plaintext connection.
     binding: Option<Binding>,
-    /// The nonce that this node last sent, and how it introduced itself then: a proof counts once,
-    /// and the node may have joined a cluster since.
+    /// The nonce and identity headers of the last challenge. The nonce is single-use. The headers
+    /// are saved because this node may join a cluster before the proof arrives.
     asked: Mutex<Option<(Nonce, HeaderMap)>>,
-    /// The secrets that the peer proved to hold.
+    /// The secrets with which the peer authenticated.
     proven: Mutex<Option<Secrets>>,
 }
 
 impl Connection {
-    /// A new connection; `binding` identifies its TLS session.
+    /// Creates the state for a new connection. `channel_binding` identifies its TLS session, if
+    /// any.
     pub fn new(binding: Option<Binding>) -> Self {
         Connection { binding, asked: Mutex::default(), proven: Mutex::default() }
     }
 }
 
-/// Why this node refuses to talk to a peer.
+/// The reason that a peer failed authentication.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ProofError {
     #[error(
@@ -115,11 +118,11 @@ fn hex(bytes: &[u8]) -> HeaderValue {
     HeaderValue::from_str(&HEXLOWER.encode(bytes)).expect("hex is ASCII")
 }
 
-/// What both sides know once the accepting side has answered for the first time.
+/// The handshake data covered by the HMAC. Both sides know it once the challenge has been sent.
 struct Meeting<'a> {
-    /// The headers of the dialling side's request.
+    /// The headers of the dialer's request.
     dialling: &'a HeaderMap,
-    /// The headers of the accepting side's answer.
+    /// The headers of the acceptor's challenge.
     accepting: &'a HeaderMap,
     nonces: [Nonce; 2],
     binding: Option<Binding>,
@@ -146,7 +149,7 @@ impl Meeting<'_> {
 const DIALLING: &[u8] = b"dialling";
 const ACCEPTING: &[u8] = b"accepting";
 
-/// What a peer proved when it connected, and which secrets this node had then.
+/// The secrets that this node and the peer held at the handshake, kept to detect secret rotation.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Trust {
     known: Option<Arc<Secrets>>,
@@ -154,7 +157,7 @@ pub(super) struct Trust {
 }
 
 impl Trust {
-    /// Whether this node's secrets have changed since.
+    /// Returns true if this node's secrets have changed since they were recorded here.
     pub fn is_outdated(&self, closure: &Closure) -> bool {
         match (&self.known, closure.secrets.as_ref()) {
             (Some(known), Some(secrets)) => !Arc::ptr_eq(known, &secrets.get()),
@@ -162,7 +165,8 @@ impl Trust {
         }
     }
 
-    /// Whether the peer's proof is still good.
+    /// Returns false if authentication is enforced and the peer's secret has been removed from this
+    /// node.
     pub fn holds(&mut self, closure: &Closure) -> bool {
         let (true, Some(secrets)) = (self.is_outdated(closure), &closure.secrets) else {
             return true;
@@ -176,25 +180,26 @@ impl Trust {
 }
 
 impl Closure {
-    /// The trust in a peer that connects at this moment, over a connection on which it may have
-    /// proved a secret.
+    /// Captures the current local secrets and any secrets with which the peer authenticated on
+    /// `connection`.
     pub(super) fn trust(&self, connection: Option<&Connection>) -> Trust {
         let proven = connection.map(|known| known.proven.lock());
         let proven = proven.map(|proven| proven.unwrap_or_else(PoisonError::into_inner).clone());
         Trust { known: self.secrets.as_ref().map(Shared::get), proven: proven.flatten() }
     }
 
-    /// Treats peers by this mode, with these secrets.
+    /// Creates an authenticator with the given access mode and cluster secrets.
     pub fn new(mode: Mode, secrets: Option<Shared>) -> Self {
         Closure { mode, secrets, unproven: Arc::default(), told: Arc::default() }
     }
 
-    /// How many connections had no proof, from peers and to peers, refused or not.
+    /// Returns the number of inbound and outbound peer connections that failed authentication,
+    /// whether or not they were rejected.
     pub fn unproven(&self) -> u64 {
         self.unproven.load(Ordering::Relaxed)
     }
 
-    /// Counts a peer that proves nothing, and refuses it in mode `enforce`.
+    /// Counts an authentication failure. Returns the error only in `enforce` mode.
     fn bear(&self, error: ProofError) -> Result<(), ProofError> {
         let before = self.unproven.fetch_add(1, Ordering::Relaxed);
         if self.mode == Mode::Enforce {
@@ -206,8 +211,8 @@ impl Closure {
         Ok(())
     }
 
-    /// Whether to answer a peer's request; the error is the answer instead. `of_mine` are the
-    /// headers by which this node introduces itself.
+    /// Authenticates a peer's request. The error is the challenge or rejection to send back.
+    /// `local_headers` identify this node.
     pub(super) fn admit(
         &self,
         asked: &HeaderMap,
@@ -259,7 +264,7 @@ impl Closure {
     }
 }
 
-/// The answer that proves this side and asks for the other's proof.
+/// Builds the 401 response that authenticates this node and challenges the dialer.
 fn challenge(
     secrets: &Secrets,
     asked: &HeaderMap,
@@ -281,7 +286,7 @@ fn challenge(
     response
 }
 
-/// Why a request to a peer came to nothing.
+/// An error from an authenticated HTTP request to a peer.
 #[derive(Debug, thiserror::Error)]
 pub enum AskError {
     #[error(transparent)]
@@ -290,8 +295,8 @@ pub enum AskError {
     Proof(#[from] ProofError),
 }
 
-/// Sends a request to a peer, and proves this node's secret when the peer asks for that. Returns
-/// the peer's answer to the request. `binding` identifies the TLS session.
+/// Sends a request to a peer, completes the authentication challenge if there is one, and returns
+/// the final response. `channel_binding` identifies the TLS session.
 pub(super) async fn ask(
     closure: &Closure,
     sender: &mut SendRequest<Empty<Bytes>>,
@@ -311,8 +316,8 @@ pub(super) async fn ask(
     let who = || format!("the node at {address}");
     let theirs = nonce_in(response.headers()).filter(|_| response.headers().contains_key(PROOF));
     let Some(theirs) = theirs.filter(|_| response.status() == StatusCode::UNAUTHORIZED) else {
-        // A refusal is passed on as it is. An answer that grants something without a proof could
-        // come from any program.
+        // Pass rejections through. A success without a proof could come from an impostor, so it
+        // counts as an authentication failure.
         let is_granted =
             response.status().is_success() || response.status() == StatusCode::SWITCHING_PROTOCOLS;
         if is_granted {
@@ -331,8 +336,8 @@ pub(super) async fn ask(
         let proofs = header(response.headers(), PROOF).split(|byte| *byte == b',');
         let proofs = proofs.take(MAX_LINES).filter_map(|proof| HEXLOWER.decode(proof).ok());
         let proofs: Vec<Vec<u8>> = proofs.collect();
-        // This side's first secret is preferred, so that no connection uses the old line any more
-        // when it is deleted.
+        // Prefer this node's first secret, so that during rotation no connection still uses the old
+        // secret when it is removed.
         let common = meeting.proven(ACCEPTING, |parts| secrets.proving(parts, &proofs));
         common.map(|secret| meeting.proven(DIALLING, |parts| secret.prove(parts)[0]))
     };
@@ -343,14 +348,14 @@ pub(super) async fn ask(
             HeaderValue::from_static(NONE)
         }
     };
-    // The connection can be used again once this answer was read.
+    // Drain the challenge body, so that the connection can be reused.
     let said = response.headers().clone();
     let body = Limited::new(response.into_body(), MAX_CHALLENGE_BYTES);
     let _text = body.collect().await;
     sender.ready().await?;
     again.headers_mut().insert(PROOF, proof);
     let response = sender.send_request(again).await?;
-    // A peer that proved to be one node must not answer as another.
+    // The final response must carry the same identity that the peer authenticated with.
     let same = |name| {
         let now = response.headers().get(name);
         now.is_none_or(|now| now.as_bytes() == header(&said, name))

@@ -1,8 +1,8 @@
-//! Connects to a peer, with TLS where both sides have it.
+//! Opens a connection to a peer, using TLS if both sides support it.
 //!
-//! Promises: a node that has a certificate dials with TLS first. Where the other side does not
-//! speak TLS, or shows a certificate for which no authority vouches, the node dials again in plain,
-//! unless TLS is required; those connections are counted.
+//! Guarantees: a node with a certificate tries TLS first. If the peer does not support TLS or its
+//! certificate is untrusted, the node falls back to plaintext unless TLS is required. Fallbacks are
+//! counted.
 
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tracing::warn;
 
 use super::repeated::Repeated;
 
-/// How a node that has a certificate dials peers. Clones share the counter.
+/// TLS settings for outbound peer connections. Clones share the plaintext fallback counter.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
     authorities: Option<Authorities>,
@@ -24,24 +24,25 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Checks peers' certificates against these authorities, or the system's.
+    /// Creates settings that verify peer certificates against `authorities`, or against the
+    /// system's CAs if `None`.
     pub fn new(authorities: Option<Authorities>, required: bool) -> Self {
         PeerTls { authorities, required, plain: Arc::default(), told: Arc::default() }
     }
 
-    /// How many connections to peers were plain.
+    /// Returns the number of peer connections that fell back to plaintext.
     pub fn plain(&self) -> u64 {
         self.plain.load(Ordering::Relaxed)
     }
 }
 
-/// The host of a `host:port`, as certificates name it.
+/// Extracts the host from `host:port` for certificate verification, without IPv6 brackets.
 fn host(address: &str) -> &str {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-/// Connects to the node at this address.
+/// Connects to the node at `address`, trying TLS first if it is configured.
 pub(super) async fn reach(
     tls: Option<&PeerTls>,
     address: &str,
@@ -54,7 +55,7 @@ pub(super) async fn reach(
             Ok(stream) => return Ok(stream),
             Err(error) => error,
         };
-        // No node is there, with TLS or without.
+        // A plaintext fallback is pointless if the peer is unreachable.
         let is_nobody = matches!(
             error.kind(),
             ErrorKind::ConnectionRefused | ErrorKind::TimedOut | ErrorKind::HostUnreachable

@@ -1,22 +1,22 @@
-//! Keeps lines from being logged again at each try.
+//! Suppresses duplicate log messages caused by connection retries.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, PoisonError};
 
 use crate::clock::Stopwatch;
 
-/// How long a line is not repeated.
+/// Minimum interval between identical log messages.
 const AGAIN_NS: u64 = 60_000_000_000;
 
-/// How many different lines are remembered; while there are more, all are logged.
+/// Maximum number of distinct messages tracked. Further messages are logged without throttling.
 const MAX_LINES: usize = 256;
 
-/// What was logged in the last minute, and when.
+/// Maps each message logged in the last minute to the time at which it was logged.
 #[derive(Debug, Default)]
 pub(super) struct Repeated(Mutex<BTreeMap<String, Stopwatch>>);
 
 impl Repeated {
-    /// Whether to log this text: true if it was not logged in the last minute.
+    /// Returns true, and records `text`, if it has not been logged in the last minute.
     pub fn is_due(&self, text: &str) -> bool {
         let mut said = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         said.retain(|_, at| at.elapsed_ns() < AGAIN_NS);

@@ -1,7 +1,7 @@
-//! The transport suite on real sockets, and tests of what can go wrong only there.
+//! Runs the transport conformance suite on real sockets, and tests socket-specific failures.
 //!
-//! No test sleeps to let something happen: every wait is for a condition, with a deadline that only
-//! a failure reaches.
+//! No test relies on a fixed sleep. Each waits for a condition, with a timeout that expires only on
+//! failure.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -24,10 +24,9 @@ mod returning;
 mod secrets;
 mod versions;
 
-/// How long a test waits before it fails.
 const DEADLINE: Duration = Duration::from_secs(60);
 
-/// The inputs that all nodes of a world were given, by name.
+/// The inputs delivered to each test node, keyed by node name.
 #[derive(Default)]
 struct Inboxes {
     inputs: Mutex<BTreeMap<String, Vec<Input>>>,
@@ -48,7 +47,7 @@ impl Inboxes {
     }
 }
 
-/// One node: its own runtime, so that it can die as a process does.
+/// A test node with its own Tokio runtime, which is shut down to simulate a crash.
 struct Running {
     runtime: Runtime,
     transport: HttpTransport,
@@ -64,7 +63,7 @@ struct OnSockets {
     deaf: Vec<TcpListener>,
 }
 
-/// Waits for the port: another test may be using it for a moment.
+/// Binds to `address`, retrying because another test may briefly hold the port.
 fn bind(address: SocketAddr) -> TcpListener {
     let tries = DEADLINE.as_millis() / 10;
     for _ in 0..tries {
@@ -137,7 +136,8 @@ impl OnSockets {
         self.transport(from).send(NodeId::of(to), &address, message);
     }
 
-    /// Sends until the message comes back because the peer refuses the connection.
+    /// Sends a probe and asserts that it is reported as undelivered because the peer rejects the
+    /// connection.
     fn expect_refused(&mut self, from: &str, to: &str) {
         self.send(from, to, probe(1));
         let inputs = self.take_when(from, &|inputs| !inputs.is_empty());
@@ -178,7 +178,7 @@ impl World for OnSockets {
     }
 
     fn deaf_address(&mut self) -> Address {
-        // The kernel accepts connections, and no program ever reads from them.
+        // The kernel accepts connections into the backlog, but they are never read.
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = listener.local_addr().expect("bound").to_string();
         self.deaf.push(listener);
@@ -209,14 +209,14 @@ fn clusters_that_differ_do_not_mix() {
     }
     world.expect_refused("a", "b");
     world.expect_refused("b", "a");
-    // A node that belongs to no cluster may ask any node, and be answered.
+    // A node that has not joined a cluster can exchange messages with any node.
     world.send("joiner", "a", probe(2));
     assert_eq!(world.take_when("a", &|inputs| !inputs.is_empty()).len(), 1);
     world.send("a", "joiner", probe(3));
     let inputs = world.take_when("joiner", &|inputs| !inputs.is_empty());
     assert!(matches!(inputs[..], [Input::Peer { .. }]));
-    // Once it belongs to A's cluster, the connection says so, and no message is lost. B, which
-    // would have let it in before, refuses it.
+    // After joining A's cluster, the node repeats the handshake without losing a message. B, which
+    // is in another cluster, now rejects it.
     world.join("joiner", 7);
     world.send("joiner", "a", probe(4));
     let inputs = world.take_when("a", &|inputs| !inputs.is_empty());
@@ -271,7 +271,7 @@ fn connect_raw(world: &OnSockets, to: &str, request: &str) -> TcpStream {
     stream
 }
 
-/// The answer up to the end of its head, or of a refusal's body.
+/// Sends a raw HTTP request. Returns the response headers, plus the body if it is a rejection.
 fn ask(world: &OnSockets, to: &str, request: &str) -> String {
     read_answer(&mut connect_raw(world, to, request))
 }
@@ -307,10 +307,10 @@ fn corrupt_bytes_end_the_connection_and_nothing_else() {
         assert_eq!(known.as_deref(), Some("127.0.0.1:1"));
         stream.write_all(&good).expect("it reads");
         stream.write_all(bad).expect("it reads");
-        // Messages before the damage are delivered, and none after it.
+        // Only the messages before the corrupt frame are delivered.
         let inputs = world.take_when("b", &|inputs| !inputs.is_empty());
         assert!(matches!(inputs[..], [Input::Peer { .. }]));
-        // The end may come as a reset, since bytes are left unread.
+        // The close may arrive as a TCP reset, because the node leaves bytes unread.
         while matches!(stream.read(&mut [0; 64]), Ok(1..)) {}
         let is_forgotten = || world.nodes["b"].transport.figures().incoming == 0;
         wait_until(is_forgotten);
@@ -332,7 +332,8 @@ fn wait_until(condition: impl Fn() -> bool) {
     panic!("waited in vain");
 }
 
-/// Accepts one connection as node `name` of 0.1, without reading what comes on it.
+/// Accepts one connection and completes the handshake as node `name` running release 0.1. Reads no
+/// frames.
 fn accept_raw(listener: &TcpListener, name: &str) -> TcpStream {
     accept_raw_as(listener, name, FIRST)
 }
@@ -372,8 +373,8 @@ fn what_was_never_written_in_full_comes_back_when_the_connection_breaks() {
     let mut stream = accept_raw(&listener, "b");
     let mut first = [0; frame::HEADER_BYTES + 2];
     stream.read_exact(&mut first).expect("the probe comes");
-    // Each message is larger than the kernel's buffers on both sides together, so that not even the
-    // one that is being written can have left in full.
+    // Each message exceeds both sides' socket buffers combined, so not even the first can be
+    // written completely.
     let count = 5;
     for _ in 0..count {
         send(&world, module(20 << 20));
@@ -433,7 +434,7 @@ fn receipts_keep_a_connection_and_lies_end_it() {
         stream.read_exact(&mut frame).expect("the probe comes");
         stream.write_all(&receipt.to_be_bytes()).expect("it reads");
         if is_true {
-            // The same connection carries the next message.
+            // After a valid acknowledgement, the next message uses the same connection.
             world.transport("a").send(NodeId::of("b"), &address, probe(2));
             stream.read_exact(&mut frame).expect("the probe comes");
             assert_eq!(frame[frame::HEADER_BYTES + 1], 2);
@@ -462,12 +463,12 @@ fn closing_sends_what_waits_and_ends_every_task() {
     node.runtime.block_on(node.transport.close());
     assert!(node.transport.shared.all_ended.try_lock().is_ok());
     assert_eq!(world.take_when("b", &|inputs| inputs.len() >= 1000).len(), 1000);
-    // Later messages go nowhere, quietly.
+    // Messages sent after `close` are silently dropped.
     world.send("a", "b", probe(0));
     assert_eq!(world.nodes["a"].transport.figures().queued_messages, 0);
 }
 
-/// Not a test: prints how fast messages of 1 KB go one way.
+/// Benchmark: prints the one-way throughput for 1 KB messages.
 #[test]
 #[ignore = "manual: a measurement"]
 fn messages_per_second() {
@@ -481,7 +482,7 @@ fn messages_per_second() {
     let started = now();
     let address = world.address("b");
     for _ in 0..count {
-        // The test is not about full queues, so the sender waits for room.
+        // Throttle the sender, so that the queue never overflows.
         while world.nodes["a"].transport.figures().queued_messages > 8192 {
             std::thread::yield_now();
         }

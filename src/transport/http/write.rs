@@ -1,8 +1,8 @@
-//! Writes to a peer, from either side of a connection.
+//! Socket writes with stall detection, for both inbound and outbound peer connections.
 //!
-//! Promises: written bytes leave at once, and do not wait for the next write. Under TLS a stream
-//! also takes bytes while its socket is full, keeps them, and sends them when it is flushed.
-//! Writing ends with an error when nothing moves for [`STALL_MS`].
+//! Guarantees: every write is flushed, because a TLS stream buffers data while its socket is full
+//! and would otherwise hold it until the next write. A write fails if it makes no progress for
+//! [`STALL_TIMEOUT_MS`].
 
 use std::future::poll_fn;
 use std::io::{self, ErrorKind};
@@ -15,7 +15,8 @@ use tokio::time::timeout;
 
 use super::STALL_MS;
 
-/// Writes and flushes all bytes, or says how many may have left.
+/// Writes and flushes all of `bytes`. The error includes the number of bytes that may have been
+/// sent.
 pub(super) async fn write(
     io: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -29,7 +30,7 @@ async fn write_within(
     bytes: &[u8],
 ) -> Result<(), (usize, io::Error)> {
     let mut done = 0;
-    // The kernel nearly always takes all bytes at once, and no timer is needed.
+    // Fast path: the kernel usually accepts all bytes immediately, so no timer is needed.
     let mut step = poll_fn(|context| Poll::Ready(poll_rest(io, bytes, &mut done, context))).await;
     while step.is_pending() {
         let before = done;
@@ -47,7 +48,7 @@ async fn write_within(
     }
 }
 
-/// Writes and flushes the remaining bytes, as far as the connection takes them at once.
+/// Writes and flushes as many of the remaining bytes as possible without blocking.
 fn poll_rest(
     io: &mut (impl AsyncWrite + Unpin),
     bytes: &[u8],
@@ -73,7 +74,7 @@ mod tests {
     #[tokio::test]
     async fn what_a_stream_keeps_to_itself_leaves_with_the_write() {
         let (near, mut far) = tokio::io::duplex(4);
-        // Like TLS, the writer takes more than the other side has room for.
+        // Like a TLS stream, `BufWriter` accepts more bytes than the underlying pipe can hold.
         let mut near = BufWriter::with_capacity(64, near);
         let mut taken = [0; 16];
         let (written, read) = tokio::join!(write(&mut near, &[7; 16]), far.read_exact(&mut taken));
@@ -94,7 +95,8 @@ mod tests {
         let mut near = BufWriter::with_capacity(64, near);
         let error = write_within(stall, &mut near, &[7; 16]).await;
         let (left, error) = error.expect_err("there is no room");
-        // Any byte may have left, so none of the messages comes back to its sender.
+        // Any buffered byte may have been sent, so none of the messages may be reported as
+        // undelivered.
         assert_eq!((left, error.kind()), (16, ErrorKind::TimedOut));
     }
 }

@@ -1,5 +1,5 @@
-//! Tests what nodes are told about the attempts of a write, which of their answers count, and what
-//! errors say.
+//! Tests the retry headers of writes, the handling of responses to superseded attempts, and error
+//! classification.
 
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use crate::{Client, ClientError, ErrorKind, Found, Problem, Reply};
 
 type Answer = Response<Full<Bytes>>;
 
-/// A server that gives these answers, the last one again and again.
+/// Starts a server that returns the given responses in order and then repeats the last one.
 fn says(answers: Vec<fn() -> Answer>) -> Mock {
     let asked = AtomicUsize::new(0);
     Mock::new(move |_| {
@@ -37,7 +37,7 @@ fn maybe() -> Answer {
     answer(504, &[], r#"{"code":"quorum_unmet","stored":"maybe"}"#)
 }
 
-/// What each request said about its attempt.
+/// Returns the attempt number and first-sent headers of each request received.
 fn told(server: &Mock) -> Vec<(Option<String>, Option<String>)> {
     let text = |asked: &Asked, name: &HeaderName| asked.header(name).map(str::to_owned);
     let asked = server.asked();
@@ -55,10 +55,10 @@ async fn attempts_are_counted_and_have_the_time_of_the_first() {
     let (numbers, sent): (Vec<_>, Vec<_>) = told(&server).into_iter().unzip();
     let numbers: Vec<String> = numbers.into_iter().flatten().collect();
     assert_eq!(numbers, ["1", "2", "3", "1", "2"]);
-    // The first request did not know the cluster's time yet.
+    // The client has no estimate of the cluster's time before the first response.
     assert!(sent[0].is_none() && sent[1..].iter().all(Option::is_some), "{sent:?}");
     assert_eq!((&sent[1], &sent[3]), (&sent[2], &sent[4]));
-    // The caller may have sent this before.
+    // A caller-supplied key may have been sent before, so the retry headers are omitted.
     table.put("k", "v").idempotency_key("mine").await.expect("written");
     assert_eq!(told(&server).pop(), Some((None, None)));
 }
@@ -147,8 +147,8 @@ async fn a_refusal_has_the_item_as_it_is() {
     assert_eq!((&value.bytes[..], item.version()), (&b"{\"n\":1}"[..], Some(7)));
 }
 
-/// What comes of a write that was sent twice, where both attempts may still be answered: whether
-/// each of these results is final.
+/// Starts two concurrent attempts of a write, feeds in (attempt, status) responses and returns
+/// whether each was final.
 fn twice(results: &[(usize, u16)]) -> Vec<bool> {
     let standing = Standing::new(2);
     let about = About {
@@ -183,7 +183,7 @@ fn twice(results: &[(usize, u16)]) -> Vec<bool> {
 
 #[test]
 fn a_refusal_of_an_earlier_attempt_does_not_count() {
-    // Between both, the first node was asked whether it is alive.
+    // Attempt 1 is the health probe sent between the two write attempts.
     let (first, second) = (0, 2);
     for status in [404, 409, 412] {
         assert_eq!(twice(&[(first, status), (second, 204)]), [false, true]);

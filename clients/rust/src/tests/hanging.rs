@@ -1,4 +1,4 @@
-//! Tests when and how often a second node is asked. The clock and the nodes are simulated.
+//! Tests request hedging with a simulated clock and simulated nodes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -10,7 +10,7 @@ use crate::Reply;
 use crate::delivery::{About, Delivery, LOOK_EVERY, LOOK_PATIENCE, WRITE_LOOK_PATIENCE, What};
 use crate::patience::{Kind, RESERVE, SHARE, Standing};
 
-/// How long an answer takes by default.
+/// Response time of a healthy node.
 const TAKES: Duration = Duration::from_millis(1);
 
 const READ: About = About {
@@ -23,7 +23,7 @@ const READ: About = About {
     repeats: true,
 };
 
-/// Three nodes, of which some hang.
+/// Three simulated nodes, any of which can be made to hang.
 struct World {
     now: Instant,
     standing: Standing,
@@ -43,7 +43,7 @@ impl World {
         }
     }
 
-    /// Sends a request for which nodes take this long, and returns how long the call took.
+    /// Simulates one call in which healthy nodes respond after `latency`, and returns its duration.
     fn send(&mut self, about: About, takes: Duration, status: u16) -> Duration {
         let began = self.now;
         let mut delivery = Delivery::new(&self.standing, about, began, || 1.0);
@@ -117,7 +117,7 @@ fn a_cluster_that_is_slow_as_a_whole_is_hardly_asked_more() {
     }
     world.tried.clear();
     for turn in 0..count {
-        // Whenever the client has adapted to the speed, the node becomes slower.
+        // Double the latency each time the client's estimate has adapted.
         world.send(READ, Duration::from_millis(50 << (turn / 40)), 200);
     }
     assert!(world.tried.len() > count, "some are asked twice");
@@ -130,7 +130,7 @@ fn who_waits_for_a_change_notices_that_the_node_hangs() {
     let waits = About { kind: Kind::Many, wait: Duration::from_secs(30), ..READ };
     let mut world = World::new();
     world.send(waits, Duration::from_millis(29_500), 200);
-    // The node is only silent because the request asked it to wait.
+    // A healthy node passes the probes during the long poll, so there is no failover.
     assert_eq!((world.tried.len(), world.looks), (1, 29));
     world.hung.insert(0);
     let took = world.send(waits, TAKES, 200);

@@ -1,4 +1,4 @@
-//! Tests of lists and batches: the requests, and how the answers are read.
+//! Tests request encoding and response parsing of range queries and batches.
 
 use super::*;
 use crate::{Answer, Ask, Client, ClientError, Context, Found, Key};

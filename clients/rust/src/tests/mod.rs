@@ -1,5 +1,5 @@
-//! Tests the client on real connections on this machine: with a server whose answers a test sets,
-//! and with sockets that misbehave on purpose.
+//! Tests the client over loopback connections, using mock servers and deliberately misbehaving
+//! sockets.
 
 mod attempts;
 mod hanging;
@@ -22,22 +22,22 @@ use hyper::{HeaderMap, Response};
 use hyper_util::rt::TokioIo;
 use kinfold_net::Listener;
 
-/// A listener on a free port, and its URL.
+/// Binds a free loopback port and returns the listener and its URL.
 fn listen() -> (Listener, String) {
     let listener = Listener::bind(([127, 0, 0, 1], 0).into()).expect("a free port");
     let url = format!("http://{}", listener.address());
     (listener, url)
 }
 
-/// A URL where nothing listens.
+/// Returns the URL of a loopback port with no listener.
 fn nowhere() -> String {
     listen().1
 }
 
-/// A request, as the server received it.
+/// A request received by the mock server.
 #[derive(Clone, Debug)]
 struct Asked {
-    /// Method and path.
+    /// The method and URI, such as `GET /x`.
     line: String,
     headers: HeaderMap,
     body: Bytes,
@@ -49,7 +49,7 @@ impl Asked {
     }
 }
 
-/// An answer with this status, headers and body.
+/// Builds a response with the request id header that real nodes set.
 fn answer(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Response<Full<Bytes>> {
     let mut answer = Response::builder().status(status).header("x-request-id", "1");
     for (name, value) in headers {
@@ -59,7 +59,7 @@ fn answer(status: u16, headers: &[(HeaderName, &str)], body: &str) -> Response<F
     answer.body(body).expect("an answer")
 }
 
-/// A server that a test started.
+/// An HTTP server that returns scripted responses and records requests.
 struct Mock {
     url: String,
     connections: Arc<AtomicUsize>,
@@ -67,7 +67,8 @@ struct Mock {
 }
 
 impl Mock {
-    /// Answers each request with the result of `respond`, until the test's runtime ends.
+    /// Starts a server that handles each request with `respond` until the test's runtime shuts
+    /// down.
     fn new(respond: impl Fn(&Asked) -> Response<Full<Bytes>> + Send + Sync + 'static) -> Mock {
         let (listener, url) = listen();
         let mock = Mock { url, connections: Arc::default(), asked: Arc::default() };
@@ -89,7 +90,7 @@ impl Mock {
                             headers: parts.headers,
                             body: body.collect().await.expect("a body").to_bytes(),
                         };
-                        // The client sends this request in the background; see `ring.rs`.
+                        // Do not record the client's background ring refresh.
                         if request.line.ends_with("/v1/cluster/ring") {
                             return Ok(answer(404, &[], ""));
                         }
@@ -109,7 +110,7 @@ impl Mock {
         self.connections.load(Ordering::SeqCst)
     }
 
-    /// The requests so far.
+    /// Returns the requests received so far.
     fn asked(&self) -> Vec<Asked> {
         self.asked.lock().expect("no panic").clone()
     }

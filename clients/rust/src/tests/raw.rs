@@ -1,4 +1,4 @@
-//! Tests of raw requests and replies.
+//! Tests raw requests, connection handling and endpoint parsing.
 
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::headers::CONTEXT;
 use crate::path::item_path;
 use crate::{Access, Client, ClientError, Reply, Request, servers};
 
-/// A server that answers with the request's body and context.
+/// Starts a server that echoes the request's body and causal context.
 fn echo() -> Mock {
     Mock::new(|asked| {
         let token = asked.header(&CONTEXT).unwrap_or_default();
@@ -74,7 +74,7 @@ async fn nothing_is_sent_to_a_server_that_shows_no_certificate() {
         .await
         .unwrap_err();
     assert!(matches!(error, ClientError::Untrusted { .. }), "{error}");
-    // TLS begins with a handshake record.
+    // 22 is the content type of a TLS handshake record.
     assert_eq!(server.await.unwrap(), [22]);
 }
 
@@ -117,12 +117,12 @@ async fn a_write_that_was_sent_is_never_sent_to_another() {
     tokio::spawn(async move {
         let (stream, _) = acceptor.accept().await.unwrap();
         let mut stream = stream.greet().await.expect("it is plain");
-        // This reads a part of the request and closes the connection without an answer.
+        // Read part of the request, then close the connection without responding.
         stream.read_exact(&mut [0; 4]).await.unwrap();
     });
     let second = echo();
     let client = Client::new(&format!("{first},{}", second.url)).unwrap();
-    // The test acts as if the first endpoint had been found alive.
+    // Skip the initial health probe, so that the write goes to the first endpoint.
     client.inner.has_looked.store(true, Ordering::Relaxed);
     let error = client.put("/x", "y").await.unwrap_err();
     assert!(matches!(error, ClientError::Broken { .. }), "{error}");
@@ -138,7 +138,8 @@ async fn a_write_is_not_sent_to_who_hangs_from_the_start() {
     assert_eq!(second.connections(), 1);
 }
 
-/// A server that gives this answer once on each connection, and closes it without notice.
+/// Starts a server that sends one response per connection and then closes it without a `Connection:
+/// close` header.
 fn answers_once(answer: &'static str) -> String {
     let (listener, url) = listen();
     let acceptor = listener.acceptor(None).unwrap();
@@ -162,8 +163,8 @@ async fn a_kept_connection_that_was_closed_is_replaced() {
     let client = Client::new(&url).unwrap();
     for _ in 0..3 {
         client.get("/x").await.unwrap();
-        // The client's runtime learns of the end before the next request, as it would between two
-        // commands.
+        // Let the client notice the closed connection before the next request, as it would while
+        // idle.
         while client.inner.endpoints[0]
             .idle
             .lock()

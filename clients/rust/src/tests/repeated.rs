@@ -1,4 +1,4 @@
-//! Tests which requests are repeated, where they go, and how often.
+//! Tests retries and failover.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use super::*;
 use crate::headers::{IDEMPOTENCY_KEY, SIBLINGS};
 use crate::{Client, ClientError, Found, MAX_TRIES};
 
-/// A server that refuses this many requests with this status, and then accepts them.
+/// Starts a server that returns `status` for the first `failures` requests and succeeds afterwards.
 fn reluctant(refusals: usize, status: u16) -> Mock {
     let asked = AtomicUsize::new(0);
     Mock::new(move |_| match asked.fetch_add(1, Ordering::SeqCst) {
@@ -18,7 +18,7 @@ fn reluctant(refusals: usize, status: u16) -> Mock {
     })
 }
 
-/// The idempotency keys of the writes that a server received.
+/// Returns the idempotency keys of the writes that the server received.
 fn names(server: &Mock) -> Vec<String> {
     let asked = server.asked().into_iter();
     let name = |asked: Asked| asked.header(&IDEMPOTENCY_KEY).map(str::to_owned);
@@ -47,7 +47,7 @@ async fn tries_are_bounded_and_the_last_answer_counts() {
     };
     assert_eq!((problem.status, problem.may_be_stored()), (504, true));
     assert_eq!(server.asked().len(), MAX_TRIES);
-    // The client does not repeat a raw write; that is up to the caller.
+    // Raw writes are not retried. That is left to the caller.
     let reply = client.put("/x", "v").await.expect("an answer");
     assert_eq!(reply.status, 504);
     assert_eq!(server.asked().len(), MAX_TRIES + 1);
@@ -55,7 +55,7 @@ async fn tries_are_bounded_and_the_last_answer_counts() {
 
 #[tokio::test]
 async fn the_next_node_is_asked_at_once() {
-    // This is less than the wait that the busy server asks for.
+    // Shorter than the overloaded server's `Retry-After`, even after capping.
     let patience = Duration::from_secs(4);
     let busy = Mock::new(|_| answer(503, &[(RETRY_AFTER, "3600")], ""));
     let (hung, hung_url) = listen();
@@ -67,7 +67,7 @@ async fn the_next_node_is_asked_at_once() {
     let item = tokio::time::timeout(patience, reading).await;
     let item = item.expect("no pause").expect("a value");
     assert!(matches!(item.found, Found::Value(_)));
-    // The client stays with the endpoint that answered.
+    // The client keeps using the endpoint that responded.
     table.get("k").await.expect("a value");
     assert_eq!((busy.asked().len(), good.asked().len()), (1, 2));
     drop(hung);
@@ -98,7 +98,7 @@ fn each_runtime_has_connections_of_its_own() {
     let server = serving.block_on(async { Mock::new(|_| answer(200, &[(SIBLINGS, "1")], "v")) });
     let client = Client::new(&server.url).unwrap();
     let ask = || async { client.table("t").get("k").await.expect("an answer") };
-    // Both runtimes exist all the time, and only one of them runs.
+    // Both runtimes stay alive, but only one is driven at a time.
     let (one, other) = (runtime(), runtime());
     for _ in 0..3 {
         one.block_on(ask());

@@ -1,4 +1,4 @@
-//! Transactions: what they send, and when their function runs again.
+//! Tests the commit requests and retries of client transactions.
 
 use hyper::header::{CONTENT_TYPE, ETAG};
 
@@ -15,7 +15,8 @@ fn refused(answers: &[&str]) -> Response<Full<Bytes>> {
     answer(409, &[], &body)
 }
 
-/// A server that has one item, `a`, and says this to the first transactions.
+/// Starts a server that holds the single item `a`, returns `responses` for the first commits and
+/// then succeeds.
 fn server(said: Vec<Response<Full<Bytes>>>) -> (Client, Mock) {
     let said = Mutex::new(said.into_iter());
     let server = Mock::new(move |asked| match &*asked.line {
@@ -56,7 +57,7 @@ fn sent(server: &Mock) -> Vec<String> {
 #[tokio::test]
 async fn what_was_read_must_still_be_so() {
     let (client, server) = server(vec![refused(&[CHANGED, NOT_DONE, NOT_DONE])]);
-    // Services do so in tasks of their own.
+    // Spawn a task, as services do, to check that the future is `Send`.
     let task = tokio::spawn(async move { client.transact(take_one).await });
     task.await.expect("no panic").expect("it is done");
     let put = r#"{"put":{"table":"t","partition_key_base64":"YQ==","value":4,"content_type":"application/json","if_match":"\"7\""}}"#;

@@ -1,4 +1,4 @@
-//! Tests of calls on tables: the requests, and how the answers are read.
+//! Tests request encoding and response parsing of typed single-item calls.
 
 use hyper::header::CONTENT_TYPE;
 
@@ -6,7 +6,7 @@ use super::*;
 use crate::headers::{CONTEXT, SIBLINGS};
 use crate::{Client, ClientError, Context, Found, Key, Sibling, Value};
 
-/// The item that a client reads from a server with this answer.
+/// Reads an item from a mock server that returns the given response.
 async fn read(status: u16, headers: &[(HeaderName, &str)], body: &str) -> crate::Item {
     let (client, _server) = client_of(status, headers, body);
     client.table("t").get("k").await.expect("an item")
@@ -49,7 +49,7 @@ async fn a_read_finds_a_value_siblings_or_nothing() {
     assert_eq!(item.found, Found::Siblings(both.to_vec()));
     assert_eq!(item.values().collect::<Vec<_>>(), [&milk]);
 
-    // The item was deleted, and its next value replaces the deletion.
+    // A deleted item still has a causal context, so that the next write supersedes the tombstone.
     let item = read(404, &[token], r#"{"code":"not_found"}"#).await;
     assert_eq!((&item.found, item.context().as_str()), (&Found::Absent, "seen"));
     let item = read(404, &[], r#"{"code":"not_found"}"#).await;
@@ -84,7 +84,7 @@ async fn refusals_are_errors_even_where_they_look_like_absence() {
         assert_eq!((problem.status, &*problem.code), (404, "no_such_table"));
         assert!(!problem.may_be_stored());
     }
-    // This answer does not come from a node.
+    // Simulate an error page from a proxy.
     let (client, _server) = client_of(413, &[], "<html>");
     let error = client.table("t").put("k", "v").await.expect_err("refused");
     assert_eq!(error.to_string(), "refused with HTTP 413");
@@ -105,7 +105,7 @@ async fn writes_carry_what_was_seen_and_a_name_of_their_own() {
     put.context(&Context::default()).await.expect("written");
     let delete = table.delete(b"k".as_slice()).context(&seen);
     delete.idempotency_key("mine").await.expect("deleted");
-    // A client that has seen no item deletes none, whatever was written meanwhile.
+    // A delete with an empty causal context is a no-op and is not sent.
     let unseen = table.delete("k").context(&Context::default()).await;
     assert!(unseen.expect("nothing to do").is_empty());
 

@@ -1,12 +1,12 @@
-//! The endpoints of keys, see `keys.rs`.
+//! Routes and OpenAPI definitions for access keys.
 
 use super::{all, one};
 use crate::access::Right;
 use crate::endpoint::{About, Endpoint, Handler, whole};
 
 impl Endpoint {
-    /// All keys, and new ones. `Authority` judges each request: the one for the first key has no
-    /// key of its own.
+    /// Lists and creates access keys. The handler does its own authorization, because the request
+    /// for the first key has no access key.
     pub const KEYS: Self = Endpoint {
         methods: "GET, HEAD, POST",
         about: About::Cluster,
@@ -108,7 +108,7 @@ impl Endpoint {
         )],
     };
 
-    /// A key. `Authority` judges each request.
+    /// Reads, restores, updates or revokes one access key. The handler does its own authorization.
     pub const KEY: Self = Endpoint {
         methods: "GET, HEAD, PUT, PATCH, DELETE",
         about: About::Cluster,

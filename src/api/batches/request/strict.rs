@@ -1,4 +1,4 @@
-//! Requests of a batch for items of strict tables.
+//! Converts batch requests to strict table requests.
 
 use super::super::super::problem::Problem;
 use super::super::super::strict::attempt::Sent;
@@ -14,7 +14,7 @@ use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::strict::request::{Ask, Condition};
 
 impl Fields<'_> {
-    /// The request for an item of a strict table.
+    /// Builds the node request for an item in a strict table.
     pub(super) fn strict(
         &self,
         service: &Node,
@@ -52,7 +52,8 @@ impl Fields<'_> {
         Ok(Asked::Strict(item(ask, attempt), wish))
     }
 
-    /// What the request says of its write. The same as the headers of a single one.
+    /// Collects the precondition, idempotency key and expiry that a single request would carry in
+    /// its headers.
     fn of_write(&self, service: &Node, sent: Sent, key: &ItemKey) -> Result<Said<'_>, Problem> {
         let bytes = |text| Option::map(text, str::as_bytes);
         let context = self.context.as_deref();

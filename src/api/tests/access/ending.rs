@@ -1,4 +1,4 @@
-//! Keys that end, or may have ended, while clients use them.
+//! Tests of access keys that are revoked, or may have been revoked, while in use.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -28,7 +28,7 @@ async fn a_node_that_lost_the_others_stops_to_believe_keys() {
     server.world.pass_until(is_stale).await;
     server.clock.advance_ms(2_000);
     get().await.problem(503, "not_ready");
-    // The node is not ready, so that load balancers send no clients that it would refuse.
+    // The readiness check fails, so that load balancers stop routing clients to this node.
     server.get("/readyz").await.problem(503, "not_ready");
     server.world.cut(false);
     server.world.pass_until(|node| !is_stale(node)).await;
@@ -79,7 +79,7 @@ async fn a_node_that_was_away_hears_of_revocations_before_it_judges() {
         keeps_made: false,
     };
     let revoked = tokio::spawn(async move { other.publish(change, 1_000).await });
-    // Both nodes stand still, and wake up.
+    // Simulate a 60-second pause of both nodes.
     world.clock.advance_ms(60_000);
     while !world.nodes[0].is_catching_up() {
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -90,7 +90,7 @@ async fn a_node_that_was_away_hears_of_revocations_before_it_judges() {
     world.cut(false);
     world.pass_until(|node| !node.is_catching_up()).await;
     let reply = get.await;
-    // If the machine stands still, the second may be over before.
+    // On a slow test host, the one-second wait for catch-up may time out first, which gives 503.
     assert!(matches!(reply.status.as_u16(), 401 | 503), "{reply:?}");
     drop(revoked);
 }

@@ -1,4 +1,4 @@
-//! Tests of histories and indexes.
+//! Tests of change history and secondary indexes.
 
 use std::time::Duration;
 
@@ -11,7 +11,7 @@ use crate::protocol::strict::request::{Ask, Listing, Part, Response as Told};
 
 const ORDERS: &str = "/v1/tables/orders";
 const AS_JSON: [(&str, &str); 1] = [("content-type", "application/json")];
-/// How often a test looks for what the nodes do by themselves, while their clock goes on.
+/// Maximum number of times that a test polls for background work to finish.
 const MAX_LOOKS: usize = 6_000;
 
 async fn serve_orders(more: Value) -> Server {
@@ -34,7 +34,8 @@ async fn put(server: &Server, key: &str, value: Value) -> Reply {
     server.put(&path, &AS_JSON, value.to_string()).await
 }
 
-/// The sort keys of all pages of a lookup; none while the index is being built.
+/// Returns the sort keys from all pages of an index query, or `None` while the index is being
+/// built.
 async fn look_up(server: &Server, what: &str) -> Option<Vec<String>> {
     let path = format!("{ORDERS}/indexes/{}", what.replace('"', "%22"));
     let and = if path.contains('?') { '&' } else { '?' };
@@ -56,7 +57,7 @@ async fn look_up(server: &Server, what: &str) -> Option<Vec<String>> {
     }
 }
 
-/// Lets time pass until this holds.
+/// Advances the test clock until `condition` is true. Panics after `MAX_POLLS` attempts.
 async fn until(server: &Server, what: &str, holds: impl AsyncFn() -> bool) {
     for _ in 0..MAX_LOOKS {
         if holds().await {
@@ -68,13 +69,13 @@ async fn until(server: &Server, what: &str, holds: impl AsyncFn() -> bool) {
     panic!("it never comes about: {what}");
 }
 
-/// Waits until a lookup gives these sort keys.
+/// Waits until an index query returns exactly these sort keys.
 async fn finds(server: &Server, what: &str, keys: &[&str]) {
     let is_so = async || look_up(server, what).await.is_some_and(|found| found == keys);
     until(server, &format!("{what} gives {keys:?}"), is_so).await;
 }
 
-/// Asks a group something that no client can.
+/// Sends an internal request directly to a partition's Raft group, bypassing the HTTP API.
 async fn ask(server: &Server, partition: Partition, ask: Ask) -> Told {
     let node = &server.world.nodes[0];
     let item = StrictItem {
@@ -87,7 +88,7 @@ async fn ask(server: &Server, partition: Partition, ask: Ask) -> Told {
     node.strict(item).await
 }
 
-/// The keys of the rows in this range, in all groups.
+/// Returns the keys of all rows in `range`, across all partitions.
 async fn rows(server: &Server, range: KeyRange) -> Vec<(Partition, ItemKey)> {
     let mut rows = Vec::new();
     for partition in (0..server.world.nodes[0].partition_count()).map(Partition) {
@@ -137,7 +138,7 @@ async fn items_are_found_by_a_field_and_sorted_by_another() {
     assert_eq!(page.json()["items"], listed.json()["items"]);
     put(&server, "e/5", json!({"customer": "42", "day": 0})).await;
     server.delete(&format!("{ORDERS}/items/a/1"), &[]).await;
-    // Before the index knows it, no item comes that has another value.
+    // Even while the index is stale, a query never returns an item whose indexed value has changed.
     assert_eq!(look_up(&server, "by_day/42").await, Some(Vec::new()));
     finds(&server, r#"by_day/"42"?keys_only=true"#, &["5", "3", "2", "4"]).await;
     finds(&server, "by_day/42?keys_only=true", &[]).await;
@@ -203,7 +204,7 @@ async fn mistakes_are_told_and_change_nothing() {
 #[tokio::test]
 async fn an_index_is_added_dropped_and_added_again_while_the_table_has_items() {
     let server = serve_orders(json!({})).await;
-    // They lie in more groups than a node may ask for lists at once.
+    // The items span more Raft groups than a node may scan concurrently.
     let keys: Vec<String> = (100..220).map(|number| number.to_string()).collect();
     for key in &keys {
         put(&server, &format!("p{key}/{key}"), json!({"colour": "red"})).await;
@@ -236,7 +237,7 @@ async fn an_index_that_is_wrong_is_mended_and_goes_with_its_table() {
     let node = &server.world.nodes[0];
     let table = node.tables()["orders"].clone();
     let index = derivations::index(&table, "by_colour").expect("it has it");
-    // An entry is lost, and an item without its entry hearing of it.
+    // Corrupt the index in two ways: remove an index entry, and remove an item but leave its entry.
     let entries = rows(&server, index.shelf.range(table.id)).await;
     let item = (node.partition("orders", b"c"), ItemKey::new(table.id, b"c", Some(b"3")));
     for (partition, key) in [entries[0].clone(), item] {
@@ -289,7 +290,7 @@ async fn a_history_has_every_change_with_the_item_before_it() {
     assert_eq!((&of_a[2]["deleted"], &of_a[5]["expired"]), (&json!(true), &json!(true)));
     assert!(of_a[3]["transaction"].is_string() && of_a[4].get("transaction").is_none());
     assert_eq!((of_b.len(), &of_b[0]["transaction"]), (1, &of_a[3]["transaction"]));
-    // A longer history does not bring back what a cursor was too late for.
+    // Extending the retention period does not revive an expired cursor.
     change(&server, json!({"history": "7d"})).await;
     server.world.clock.advance_ms(3_600_000);
     pass(&server, 2_000).await;

@@ -1,4 +1,4 @@
-//! Tests of operations in strict tables.
+//! Tests of module operations on strict tables.
 
 use super::*;
 

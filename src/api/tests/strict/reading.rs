@@ -1,4 +1,4 @@
-//! Tests of lists, changes, explanations and copies of strict tables.
+//! Tests of scans, the change feed, `explain` and backup reads on strict tables.
 
 use serde_json::{Value, json};
 

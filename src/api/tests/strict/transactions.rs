@@ -1,4 +1,4 @@
-//! Tests of transactions: the items belong to several groups of one node.
+//! Tests of transactions whose items belong to several Raft groups on one node.
 
 use serde_json::Value;
 
@@ -26,7 +26,7 @@ async fn transact(server: &Server, parts: &[Value]) -> Reply {
     transact_as(server, &[], parts).await
 }
 
-/// The statuses of the answers.
+/// Returns the status code of each request in a transaction response.
 fn statuses(reply: &Reply) -> Vec<u64> {
     let body = reply.json();
     let answers = body["answers"].as_array().expect("answers");
@@ -62,7 +62,7 @@ async fn all_is_done_and_each_answer_has_its_tag_and_version() {
     assert_eq!(statuses(&done), [204, 204], "{done:?}");
     assert_eq!(done.json()["answers"][0]["etag"], is["if_match"]);
     assert_eq!(value_of(&server, "b").await, "404");
-    // Its version is that of the last write still.
+    // A condition check does not change the item's version.
     let again = server.get("/v1/tables/locks/items/a").await;
     assert_eq!(state(&again), state(&read));
 }
@@ -129,7 +129,7 @@ async fn the_same_sent_again_gets_the_first_answer() {
     let other = transact_as(&server, &key, &[put("a", 1), put("b", 3)]).await;
     other.problem(422, "idempotency_key_reused");
 
-    // A refusal is kept, too, unless it was the first attempt.
+    // Rejections are deduplicated too, unless the request is marked as a first attempt.
     let absent = json!({"value": 1, "if_none_match": "*"});
     let parts = [part("put", "a", absent), put("c", 3)];
     let key = [("idempotency-key", "order 2")];

@@ -1,4 +1,5 @@
-//! Modules in plain Rust: those of the simulator, which fail for some values.
+//! Fake merge modules in native Rust. They wrap the simulator's modules and fail on specific
+//! values.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -12,10 +13,10 @@ use crate::reconcile::native::{COUNTER, NativeGuests};
 use crate::reconcile::trial::Trial;
 use crate::reconcile::{Done, Guests};
 
-/// The bytes of a reconciler that every node holds.
+/// The fake WASM bytes of the `lines` reconciler, which every node has.
 const LINES: &[u8] = b"\0asm lines";
 
-/// The modules of a node.
+/// An in-memory module store and runner for one test node.
 pub struct Shelf(Mutex<BTreeMap<Digest, Bytes>>);
 
 impl Default for Shelf {
@@ -38,7 +39,7 @@ fn info(digest: Digest, size: usize, kind: ModuleKind) -> ModuleInfo {
     }
 }
 
-/// The reconcilers that every cluster has: `lines`, and the data type `sum`.
+/// Returns the test cluster's built-in modules: the reconciler `lines` and the CRDT `sum`.
 pub fn built_in() -> Vec<(&'static str, ModuleInfo)> {
     let lines = info(Digest::of(LINES), LINES.len(), ModuleKind::Reconciler);
     vec![("lines", lines), ("sum", info(COUNTER, 100, ModuleKind::DataType))]
@@ -65,7 +66,7 @@ impl Modules for Shelf {
         false
     }
 
-    /// What the bytes end with says what the module is.
+    /// Derives the module's kind and law check result from the suffix of `bytes`.
     fn inspect(&self, bytes: &Bytes, accept_unlawful: bool) -> Result<ModuleInfo, ModuleError> {
         if !bytes.starts_with(b"\0asm") {
             return Err(ModuleError::Invalid("it does not begin with \\0asm".into()));

@@ -1,38 +1,37 @@
-//! NAME: a tally of votes. Change this into a data type of your own.
+//! NAME: a vote counter. Replace it with your own CRDT.
 //!
-//! Clients of a data type send operations, here `{"vote":"fig"}`, and see a view,
-//! here `{"fig":2}`. Between the two is a *state*, which replicas exchange. Two
-//! clients that vote at once at two nodes leave two states. kinfold keeps both
-//! and calls `join` to make one of them.
+//! Clients send operations, here `{"vote":"fig"}`, and read a view, here `{"fig":2}`. Replicas
+//! store and exchange a *state*. Concurrent votes at two nodes produce two states, which kinfold
+//! merges by calling `join`.
 //!
-//! Every replica may join in another order, in other groups, and some states
-//! twice, and all must end up with the same bytes. So ask of your type:
+//! Replicas may join states in any order and grouping, and more than once, yet must converge to
+//! identical bytes. Your type must therefore satisfy these laws:
 //!
-//! - a.join(b) is b.join(a), and a.join(a) is a;
-//! - of three, it does not matter which two are joined first;
-//! - a state joined with what an operation made of it is what the operation made.
+//! - commutative and idempotent: `a.join(b) == b.join(a)` and `a.join(a) == a`;
+//! - associative: `a.join(b).join(c) == a.join(b.join(c))`;
+//! - inflationary: joining a state with the result of an operation on it gives that result.
 //!
-//! One number for each choice would not do: joining 1 and 1 cannot tell one vote
-//! that both have seen from two. So each actor counts its own votes, and a join
-//! takes the larger count of each.
+//! A single count per choice would not work: joining 1 and 1 cannot distinguish one shared vote
+//! from two separate ones. Instead, each actor counts its own votes, and `join` takes the maximum
+//! per actor (a G-Counter).
 //!
-//! `cargo test` searches for operations and states that your type gets wrong.
+//! `cargo test` searches for operations and states that violate these laws.
 
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
 
 use kinfold_reconciler::{Dice, Event, JsonDataType};
-// What this prints in a module is shown by `kinfold reconciler dry-run`.
+// `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
 use serde::{Deserialize, Serialize};
 
-/// For each choice, what each actor (a node's name for its own writes) counted.
+/// Vote counts by choice and by actor. An actor identifies the node that applied the operation.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Tally(BTreeMap<String, BTreeMap<String, u64>>);
 
-/// What clients send.
+/// The operation that clients send: one vote for a choice.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Vote {
@@ -44,11 +43,10 @@ impl JsonDataType for Tally {
     type View = BTreeMap<String, u64>;
 
     const SUMMARY: &str = "A tally: every vote counts, once";
-    /// The beginning of every refusal: operations come from clients, and may be
-    /// wrong.
+    /// Prefix of the error message that a client gets for an invalid operation.
     const EXPECTED: &str = r#"an operation is {"vote":"fig"}"#;
 
-    /// The larger count of each actor: it holds all that the smaller one did.
+    /// Takes the maximum count per actor, which includes all votes of the smaller count.
     fn join(mut self, other: Self) -> Self {
         for (choice, counts) in other.0 {
             let ours = self.0.entry(choice).or_default();
@@ -60,8 +58,8 @@ impl JsonDataType for Tally {
         self
     }
 
-    /// An actor adds to its own count and to no other's. An error refuses the
-    /// operation, and its text goes to the client.
+    /// Increments the applying actor's own count. Returning an error rejects the operation and
+    /// sends the message to the client.
     fn apply(&mut self, operation: Vote, event: &Event) -> Result<(), String> {
         if operation.vote.is_empty() {
             return Err("a vote needs a choice".to_owned());
@@ -79,7 +77,8 @@ impl JsonDataType for Tally {
             .collect()
     }
 
-    /// Operations for the law check. Few choices, so that they meet.
+    /// Generates a random operation for the law check. Uses few choices, so that operations
+    /// conflict often.
     fn sample(dice: &mut Dice) -> Vote {
         Vote {
             vote: dice.pick(&["fig", "nut", "pear"]).to_owned(),
@@ -106,7 +105,8 @@ mod tests {
         assert_eq!(left.view(), r#"{"fig":2,"nut":1}"#);
     }
 
-    /// Fails with operations and states that are joined wrong, if it finds any.
+    /// Checks the CRDT laws on random operations, and fails with a counterexample if one is
+    /// violated.
     #[test]
     fn the_data_type_is_lawful() {
         testing::check_data_type::<Tally>();

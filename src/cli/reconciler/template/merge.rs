@@ -1,44 +1,42 @@
-//! NAME: who wishes for what. Change this into the merge of your own data.
+//! NAME: a shared gift list. Replace it with the merge function for your own data.
 //!
-//! A value is JSON, a wish and everyone who has it: `{"fig":["ann","bob"]}`.
-//! Two writers who have not seen each other leave two versions. kinfold keeps
-//! both and calls `merge` to make one of them.
+//! A value is a JSON object that maps each gift to the people who want it: `{"fig":["ann","bob"]}`.
+//! Concurrent writes produce siblings, which kinfold combines by calling `merge`.
 //!
-//! Every replica may merge in another order, in other groups, and some versions
-//! twice, and all must end up with the same bytes. So ask of your merge:
+//! Replicas may merge siblings in any order and grouping, and more than once, yet must converge to
+//! identical bytes. Your merge must therefore be:
 //!
-//! - a.merge(b) is b.merge(a);
-//! - a.merge(a) is a;
-//! - of three, it does not matter which two are merged first.
+//! - commutative: `a.merge(b) == b.merge(a)`;
+//! - idempotent: `a.merge(a) == a`;
+//! - associative: `a.merge(b).merge(c) == a.merge(b.merge(c))`.
 //!
-//! A union keeps these laws, and so does the larger of two. A sum does not (it
-//! counts twice what both have seen), nor does an average, or "the first wins".
-//! That is why this holds *who* wishes, and not how many.
+//! Set union and maximum satisfy these laws. A sum does not (it counts shared data twice), and
+//! neither does an average or "first wins". That is why this example stores sets of names rather
+//! than counts.
 //!
-//! `cargo test` searches for versions that your merge gets wrong.
+//! `cargo test` searches for siblings that violate these laws.
 
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinfold_reconciler::{Dice, JsonMerge};
-// What this prints in a module is shown by `kinfold reconciler dry-run`.
+// `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
 use serde::{Deserialize, Serialize};
 
-/// Each wish, and who has it. (With a struct, write
-/// `#[serde(deny_unknown_fields)]` over it: fields that it does not know are
-/// then refused, and not dropped.)
+/// Maps each gift to the people who want it. If you use named fields, add
+/// `#[serde(deny_unknown_fields)]` so that unknown fields are rejected instead of dropped.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Wishes(BTreeMap<String, BTreeSet<String>>);
 
 impl JsonMerge for Wishes {
     const SUMMARY: &str = "Wishes: everyone who wished, and everything they wished for";
-    /// The beginning of every refusal: values come from clients, and may be wrong.
+    /// Prefix of the error message that a client gets for an invalid value.
     const EXPECTED: &str = r#"wishes are a JSON object of names, like {"fig":["ann"]}"#;
 
-    /// What is in either: no wish is lost, and none counts twice.
+    /// Returns the union of both values, so that no entry is lost or duplicated.
     fn merge(mut self, other: Self) -> Self {
         for (wish, names) in other.0 {
             self.0.entry(wish).or_default().extend(names);
@@ -46,7 +44,7 @@ impl JsonMerge for Wishes {
         self
     }
 
-    /// Values for the law check. Few names, so that they meet.
+    /// Generates a random value for the law check. Uses few names, so that values overlap often.
     fn sample(dice: &mut Dice) -> Self {
         let mut wishes = BTreeMap::new();
         for _ in 0..dice.below(4) {
@@ -77,7 +75,8 @@ mod tests {
         );
     }
 
-    /// Fails with siblings that are folded wrong, if it finds any.
+    /// Checks the merge laws on random siblings, and fails with a counterexample if one is
+    /// violated.
     #[test]
     fn the_merge_is_lawful() {
         testing::check::<Wishes>();

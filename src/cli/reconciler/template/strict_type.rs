@@ -1,29 +1,29 @@
-//! NAME: a purse that holds no less than nothing. Change this into a data type of your own.
+//! NAME: a purse whose balance cannot go negative. Replace it with your own data type.
 //!
-//! In a strict table an item has one state, and clients' operations are carried out on it one after
-//! the other, each once. So there is nothing to merge, and a rule holds by being written down:
-//! whatever `apply` refuses has not happened, for nobody.
+//! In a strict table, each item has a single state, and operations are applied to it serially,
+//! exactly once. There is nothing to merge, and `apply` can enforce invariants: a rejected
+//! operation has no effect.
 //!
-//! A client that sends `{"withdraw":11}` gets the purse as `view` shows it, or 409 with the text of
-//! the refusal. What is no operation at all is 400.
+//! A client that sends `{"withdraw":11}` gets the result of `view`, or 409 with the rejection
+//! message. A malformed operation gets 400.
 //!
-//! `cargo test` tries operations in any order, and finds panics.
+//! `cargo test` applies random sequences of operations to find panics.
 
 #![forbid(unsafe_code)]
 
-// What this prints in a module is shown by `kinfold reconciler dry-run`.
+// `kinfold reconciler dry-run` shows the debug output that a module prints with this macro.
 #[allow(unused_imports)]
 use kinfold_reconciler::println;
 use kinfold_reconciler::{Dice, Event, JsonStrictType};
 use serde::{Deserialize, Serialize};
 
-/// What is stored. An item that does not exist yet is the default.
+/// The stored state. A new item starts from the `Default` value.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Purse {
     coins: u64,
 }
 
-/// What clients send.
+/// The operations that clients can send.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Operation {
@@ -36,10 +36,11 @@ impl JsonStrictType for Purse {
     type View = u64;
 
     const SUMMARY: &str = "A purse that holds no less than nothing";
-    /// The beginning of what clients are told of anything else.
+    /// Prefix of the error message that a client gets for a malformed operation.
     const EXPECTED: &str = r#"an operation is {"deposit":10} or {"withdraw":10}"#;
 
-    /// Carries out one operation. An error refuses it, and its text goes to the client.
+    /// Applies one operation. Returning an error rejects the operation and sends the message to the
+    /// client.
     fn apply(&mut self, operation: Operation, _: &Event) -> Result<(), String> {
         let left = match operation {
             Operation::Deposit(coins) => self.coins.checked_add(coins.into()),
@@ -50,12 +51,13 @@ impl JsonStrictType for Purse {
         Ok(())
     }
 
-    /// What a client sees.
+    /// Returns the value that clients read: the balance.
     fn view(&self) -> u64 {
         self.coins
     }
 
-    /// Operations for the law check. Some should be refused now and then.
+    /// Generates a random operation for the law check. Some samples should be rejected, to cover
+    /// that path.
     fn sample(dice: &mut Dice) -> Operation {
         let coins = dice.below(5) as u32;
         match dice.below(2) {
@@ -85,7 +87,7 @@ mod tests {
         assert_eq!(purse.view(), 3);
     }
 
-    /// Fails with operations that panic, or give another result the next time, if it finds any.
+    /// Applies random operations, and fails if any panics or is nondeterministic.
     #[test]
     fn the_data_type_is_lawful() {
         testing::check_strict_type::<Purse>();

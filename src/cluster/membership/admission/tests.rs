@@ -1,4 +1,4 @@
-//! Tests which answers lead to which verdict.
+//! Tests the admission decision for various peer reports.
 
 use super::*;
 
@@ -23,7 +23,7 @@ fn identity() -> Identity {
     }
 }
 
-/// A directory of cluster 7 that is an hour and a minute old.
+/// Returns the identity of a data directory in cluster 7 whose lease is one hour old.
 fn past() -> Past {
     Past {
         node: NodeId::of("a"),
@@ -49,7 +49,7 @@ fn known(incarnation: u64, heartbeat: u64) -> Known {
     }
 }
 
-/// The answer of b, a member of cluster 7.
+/// Returns the peer report of node b, a member of cluster 7.
 fn b(known: Option<Known>) -> Testimony {
     Testimony {
         name: "b".into(),
@@ -129,18 +129,19 @@ fn the_holder_of_a_name_keeps_it() {
     let ours = Some(ClusterId(7));
     let refused = Verdict::Refuse(in_use.clone());
     assert_eq!(meet(holder(Some(life(9, true, 99)), ours), false), refused);
-    // A node of 0.1 says only that it has the name.
+    // A 0.1 node reports only its name.
     assert_eq!(meet(holder(None, None), false), refused);
-    // Once both run, the node whose directory was moved stays out, and this one stays out for a
-    // node of 0.1.
+    // If both are running, the one with a moved directory or the later start withdraws. An unmoved
+    // node does not withdraw for a 0.1 node.
     assert_eq!(meet(holder(Some(life(9, true, 0)), ours), true), ENTER);
     assert_eq!(meet(holder(Some(life(9, false, 0)), ours), true), refused);
     assert_eq!(meet(holder(None, None), true), ENTER);
-    // The answer comes from this node itself, under another address; or from another cluster.
+    // There is no conflict if the report comes from this process under another address, or from
+    // another cluster.
     assert_eq!(meet(holder(Some(life(1, false, 10)), ours), false), ENTER);
     let theirs = Some(ClusterId(8));
     assert_eq!(meet(holder(Some(life(9, false, 0)), theirs), false), ENTER);
-    // Other members hear the node, but it does not answer at the moment.
+    // Peers see the name's holder as up, but it does not respond, so this node waits.
     let mut replies = heard(asked);
     replies.insert("10.0.0.9:1".into(), Reply::Silent);
     assert_eq!(judge_as(Some(&past()), false, &replies), Verdict::Wait(in_use));
@@ -155,15 +156,15 @@ fn a_disk_that_went_back_is_known_by_what_others_heard() {
         (known(5, 100), ENTER),
         (known(5, 101), BEHIND),
         (known(6, 0), BEHIND),
-        // The node has begun another life since, and a member remembers the last one.
+        // A peer recorded a heartbeat beyond the lease for the previous incarnation.
         (Known { before: Some((5, 101)), ..known(5, 0) }, BEHIND),
-        // A node of 0.1 does not report lives.
+        // A 0.1 peer does not report incarnations.
         (Known { born: 0, ..known(0, 0) }, ENTER),
     ] {
         assert_eq!(judge(&recent, said(known.clone())), verdict, "{known:?}");
     }
-    // A directory of 0.1 has no lease: only a later life proves that it is old, and nothing says
-    // how old.
+    // A directory from 0.1 has no lease, so only a later incarnation shows that it is stale, and
+    // its age is unknown.
     let unleased = Past { lease: None, ..past() };
     assert_eq!(judge(&unleased, said(known(5, 1_000))), ENTER);
     assert_eq!(judge(&unleased, said(known(6, 0))), BEHIND);
@@ -198,10 +199,11 @@ fn of_two_lone_clusters_that_name_each_other_one_stays() {
     assert_eq!(meets(7, 8, &[ME]), ENTER);
     assert_eq!(meets(8, 7, &[ME]), joins(7));
     assert_eq!(meets(7, 8, &[]), joins(8));
-    // A cluster with several members stays separate.
+    // A cluster with several members never joins another.
     let said = Testimony { cluster: Some(ClusterId(8)), ..b(None) };
     assert_eq!(judge(&past(), vec![("10.0.0.2:1", said.clone())]), ENTER);
-    // But if the others expect this very node, its directory belongs to another cluster.
+    // If the other cluster lists this node at its address, the data directory belongs to the wrong
+    // cluster.
     let expected = Testimony { known: Some(known(3, 3)), ..said };
     let wait = judge(&past(), vec![("10.0.0.2:1", expected)]);
     assert!(matches!(wait, Verdict::Wait(Fault::OtherCluster { .. })), "{wait:?}");
@@ -223,10 +225,10 @@ fn a_lease_is_renewed_before_it_ends() {
     assert_eq!(Lease::next(Some(first), 1_000, at(5, 2)), None);
     assert_eq!(Lease::next(Some(first), 1_000, at(5, 3)), Some(at(5, 7)));
     assert_eq!(Lease::next(Some(first), 1_000, at(6, 0)), Some(at(6, 4)));
-    // With quick heartbeats, a lease covers as much time, so that a slow disk can follow.
+    // With a short interval, a lease covers more heartbeats, so that a slow disk can keep up.
     assert_eq!(Lease::next(None, 100, at(5, 0)), Some(at(5, 20)));
     assert!(Lease::last(at(5, 0)).heartbeat > 1_000);
-    // A later release may add fields, and a damaged lease proves nothing.
+    // Unknown fields from a later release are ignored, and a corrupt lease counts as absent.
     assert_eq!(Lease::from_bytes(&first.to_bytes()), Some(first));
     let more = br#"{"incarnation":5,"heartbeat":4,"alive_us":1,"mood":"fine"}"#;
     assert_eq!(Lease::from_bytes(more), Some(first));
@@ -246,11 +248,11 @@ fn a_cluster_that_was_founded_alone_joins_no_other() {
     // A node that booted before its seeds joins their cluster.
     let joins = judge(false, false, says(&[]));
     assert!(matches!(joins, Verdict::Join { theirs, .. } if theirs == other));
-    // If the config of a staging node names the seeds of production, that is a mistake, which the
-    // node reports.
+    // A standalone node whose seeds are in another cluster (staging pointed at production) reports
+    // a fault.
     let waits = judge(false, true, says(&[]));
     assert!(matches!(waits, Verdict::Wait(Fault::OwnCluster { .. })), "{waits:?}");
-    // The node goes on if it runs already, or if the other one would join it.
+    // The node proceeds if it is already running, or if the other node would join it.
     assert_eq!(judge(true, true, says(&[])), ENTER);
     assert_eq!(judge(false, true, says(&[ME])), ENTER);
 }

@@ -1,8 +1,8 @@
-//! How nodes without a memory find or found a cluster.
+//! Tests cluster discovery and bootstrap by nodes without persisted state.
 
 use super::*;
 
-/// All orders of three, and how long after one another they start.
+/// Returns every start order of three nodes, combined with various delays between the starts.
 fn start_orders() -> impl Iterator<Item = Vec<(&'static str, u64)>> {
     const ORDERS: [[usize; 3]; 6] =
         [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
@@ -37,11 +37,10 @@ fn three_seeds_settle_in_any_order() {
             assert_eq!(network.node(name).is_ready(network.now_ms()), Ok(()), "{starts:?}");
             assert_eq!(network.node(name).layout().expect("in a cluster").nodes().len(), 3);
         }
-        // The founder's operator sees that it founded, although other nodes are in the cluster
-        // already.
+        // Only the first seed reports that it bootstrapped, even after the others have joined.
         let founders = ABC.map(|name| network.node(name).has_founded());
         assert_eq!(founders, [true, false, false], "{starts:?}");
-        // The state is stable: no layout follows, and no node counts as dead.
+        // The cluster is stable: the layout does not change again, and all nodes stay members.
         let version = network.node("a").layout().expect("in a cluster").version();
         network.run_until(settled_ms + 10_000);
         assert!(network.is_settled(&ABC), "{starts:?}\n{}", network.describe());
@@ -127,7 +126,7 @@ fn a_wiped_first_seed_waits_for_others_that_are_just_starting() {
 
 #[test]
 fn a_founder_that_dies_while_founding_leaves_no_second_cluster() {
-    // The test crashes the founder at any moment, whether its disk had the cluster or not.
+    // Crash the first seed at various times before and after it persists the cluster.
     for crash_ms in (980..1_200).step_by(4) {
         let mut network = Network::new(crash_ms, Faults::default());
         network.slow_disks(40);
@@ -137,7 +136,7 @@ fn a_founder_that_dies_while_founding_leaves_no_second_cluster() {
         network.run_until(crash_ms);
         network.stop("a");
         network.run_until(crash_ms + 100);
-        // b, which may have heard of the cluster, is away while a comes back.
+        // Node b, which may have learned of the cluster, is down while a restarts.
         network.stop("b");
         network.start("a");
         network.run_until(crash_ms + 3_000);

@@ -1,5 +1,5 @@
-//! Changes of layout amid faults of the network and the disks, and actions of operators: which
-//! layouts nodes read from and write to, and which nodes come back.
+//! Tests layout changes under network faults, disk faults and operator actions: which layouts nodes
+//! read and write, and which nodes may rejoin.
 
 use std::collections::BTreeSet;
 
@@ -8,24 +8,24 @@ use proptest::prelude::*;
 use super::network::{Faults, Network};
 use super::*;
 
-/// How often the test checks all nodes: more often than they tick.
+/// Interval between invariant checks, shorter than a node's tick.
 const LOOK_MS: u64 = 5;
 
-/// Checks all nodes while they run.
+/// Checks the layout invariants on all running nodes.
 #[derive(Default)]
 struct Watch {
-    /// The layouts whose data each node has claimed to have.
+    /// Every (node name, layout version, digest) that was reported as synced.
     synced: BTreeSet<(String, u64, u128)>,
-    /// The version from which each node reads, by name and birth.
+    /// Each node's latest read layout version, by name and join incarnation.
     reads: BTreeMap<(String, u64), u64>,
 }
 
-/// The layouts that a node writes to, ascending.
+/// Returns the version and digest of each layout that `node` writes to, ascending.
 fn written(node: &Membership) -> impl Iterator<Item = (u64, u128)> + '_ {
     node.history.all().map(|placed| placed.stamp)
 }
 
-/// Whether the node takes part, by its own entry and those of the others.
+/// Returns whether the node is up or leaving by its own entry, and no running node has removed it.
 fn serves(network: &Network, name: &str) -> bool {
     let node = network.node(name);
     let me = node.me();
@@ -50,7 +50,8 @@ impl Watch {
             }
         }
         let serving: Vec<&String> = running.iter().filter(|name| serves(network, name)).collect();
-        // A node that was away sends no requests before it has caught up.
+        // Check only ready nodes: a restarted or paused node sends no requests until it has caught
+        // up.
         let is_ready = |name: &&&String| network.node(name).is_ready(network.now_ms()).is_ok();
         for reader in serving.iter().filter(is_ready) {
             let node = network.node(reader);
@@ -62,7 +63,7 @@ impl Watch {
             assert!(reading.0 >= before, "{reader} went back\n{}", network.describe());
             for other in &serving {
                 let has = ((*other).clone(), reading.0, reading.1);
-                // A node that holds nothing by that layout has nothing to sync.
+                // A node that is not in the layout has nothing to sync.
                 let holds = node.reading().expect("it serves").nodes();
                 assert!(
                     self.synced.contains(&has) || !holds.contains(&NodeId::of(other)),
@@ -91,7 +92,7 @@ impl Watch {
         }
     }
 
-    /// Runs until the nodes are one cluster whose last change is over.
+    /// Runs until the nodes have converged and finished all layout changes.
     fn settle(&mut self, network: &mut Network, names: &[&str], within_ms: u64) {
         let until_ms = network.now_ms() + within_ms;
         while !is_over(network, names) {
@@ -101,7 +102,7 @@ impl Watch {
     }
 }
 
-/// Whether these nodes have settled, and every change of layout is over.
+/// Returns whether the nodes have converged and finished all layout changes.
 fn is_over(network: &Network, names: &[&str]) -> bool {
     network.is_settled(names)
         && names.iter().all(|name| {
@@ -122,7 +123,7 @@ fn three(seed: u64) -> (Network, Watch) {
     (network, watch)
 }
 
-/// Runs until `a` believes the node to be down.
+/// Runs until node `a` marks `name` as down.
 fn see_down(network: &mut Network, name: &str) {
     let until_ms = network.now_ms() + 20_000;
     while network.node("a").is_up(NodeId::of(name)) {
@@ -201,7 +202,8 @@ fn one_that_leaves_serves_until_it_holds_nothing_and_is_gone_then() {
     comes_back_only_wiped(&mut network, "c", &["a", "b", "d"]);
 }
 
-/// A removed node is refused for good with its disk; without the disk, it joins as a new node.
+/// Asserts that a removed node is always rejected with its old disk, and rejoins as a new node
+/// after a wipe.
 fn comes_back_only_wiped(network: &mut Network, name: &str, others: &[&str]) {
     if network.is_running(name) {
         network.stop(name);
@@ -290,7 +292,7 @@ fn nobody_is_asked_that_was_wiped_or_restored_until_it_is_filled() {
     let old = network.disk("b");
     watch.run(&mut network, 100);
     for wipe in [true, false] {
-        // After two more lives, the other members know more of the node than its old disk does.
+        // Two restarts raise the node's incarnation above the one on its old disk.
         for _ in 0..2 {
             network.stop("b");
             network.start("b");
@@ -357,7 +359,7 @@ fn who_was_synced_to_a_layout_that_lost_takes_that_back() {
     assert_eq!((node.me().layout_synced, node.me().layout_read), (2, 1));
     node.take_layout(winner.clone());
     assert_eq!((node.me().layout_synced, node.me().layout_read), (1, 1));
-    // A transfer for the layout that lost ends late, and says nothing about the one that won.
+    // A late transfer for the losing layout must not count for the winning one.
     node.on_synced(2, loser.digest());
     assert_eq!(node.me().layout_synced, 1);
     node.on_synced(2, winner.digest());
@@ -394,7 +396,7 @@ fn being_synced_to_a_layout_that_lost_is_not_being_synced_to_the_one_that_won() 
     assert_eq!(node.reading().map(Layout::version), Some(2));
 }
 
-/// What happens to a node, by an operator or by accident.
+/// An operator action or fault that the property test injects.
 #[derive(Clone, Copy, Debug)]
 enum Deed {
     Start,
@@ -425,9 +427,9 @@ proptest! {
         ..ProptestConfig::default()
     })]
 
-    /// Whatever happens, no node reads from a layout to which a counted member is not synced, and
-    /// no node stops writing to a layout from which another one reads. And when the faults end, the
-    /// change ends, too.
+    /// Under any faults, no node reads from a layout that a required member has not synced, or
+    /// stops writing to a layout that another node reads from. The layout change completes once the
+    /// faults stop.
     #[test]
     fn reads_and_writes_meet_whatever_happens(
         seed: u64,
@@ -450,8 +452,7 @@ proptest! {
                 Deed::Pause if network.is_running(name) => network.pause(name, 1_500),
                 Deed::Split => network.split(&[name, all[(index + 1) % 6]]),
                 Deed::Heal => network.heal(),
-                // One node leaves at a time, and two always stay, because operators wait for the
-                // end of a departure.
+                // At most three of the six nodes depart, so that the cluster survives.
                 Deed::Leave if network.is_running(name) && gone.len() < 3
                     && network.leave(name).is_ok() => {
                         gone.insert(name);
@@ -475,7 +476,7 @@ proptest! {
         }
         let rest: Vec<&str> = all.into_iter().filter(|name| !gone.contains(name)).collect();
         for &name in &gone {
-            // A node that was stopped while it was leaving goes on leaving.
+            // Restart departed nodes, so that an interrupted decommission can finish.
             if !network.is_running(name) {
                 network.start(name);
             }

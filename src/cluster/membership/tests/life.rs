@@ -1,4 +1,4 @@
-//! The ordinary life of a cluster: dead nodes, pauses, clocks, and the traffic of an idle cluster.
+//! Tests a running cluster: failure detection, process pauses, clock skew and idle gossip traffic.
 
 use super::network::{Faults, Network};
 use super::*;

@@ -1,5 +1,5 @@
-//! A network and disks in virtual time for memberships. Every message goes through the codec. A
-//! node that does not listen refuses connections, as a kernel does.
+//! A simulated network and disks in virtual time, for membership tests. Every message is encoded
+//! and decoded. Connections to a stopped node are refused, as by a real kernel.
 
 mod events;
 
@@ -9,17 +9,17 @@ use std::collections::{BTreeMap, BinaryHeap};
 use super::super::*;
 use crate::time::Now;
 
-/// How often a node is ticked, as a server does.
+/// Tick interval of a simulated node, the same as in the server.
 const TICK_MS: u64 = 10;
-/// How long a disk takes unless a test says otherwise.
+/// Disk write latency, unless a test overrides it.
 const DISK_MS: u64 = 7;
 
-/// The faults of the network.
+/// Message loss, duplication and delay in the simulated network.
 #[derive(Clone, Copy)]
 pub struct Faults {
     pub loss_percent: u64,
     pub repeat_percent: u64,
-    /// The longest delay of a message; delays are random from 1 on.
+    /// Each message is delayed by a random time from 1 ms to this value.
     pub longest_ms: u64,
 }
 
@@ -29,7 +29,7 @@ impl Default for Faults {
     }
 }
 
-/// SplitMix64.
+/// Returns a SplitMix64 random number generator.
 pub fn dice(seed: u64) -> impl FnMut() -> u64 {
     let mut state = seed;
     move || {
@@ -62,12 +62,13 @@ fn identity(name: &str, seeds: &[&str]) -> Identity {
     }
 }
 
-/// A node without a network, for tests of its own state.
+/// Creates a node without seeds or a network, for tests of its local state.
 pub fn lone_membership(name: &str) -> Membership {
     Membership::new(identity(name, &[]), Pace::default(), None, 1)
 }
 
-/// A node with a seed and no cluster, which got this random number at its start.
+/// Creates a node that has one seed and no cluster. `round_seed` determines its gossip round
+/// numbers.
 pub fn seeking_membership(name: &str, start_dice: u64) -> Membership {
     let identity = identity(name, &["elsewhere"]);
     Membership::new(identity, Pace::default(), None, start_dice << 32)
@@ -88,9 +89,9 @@ struct Host {
     skew_us: u64,
     asleep_until_ms: u64,
     renewals: u32,
-    /// The layout that is being transferred.
+    /// Version and digest of the layout whose data is being transferred.
     transfer: Option<(u64, u128)>,
-    /// Whether the node still holds items that others lack.
+    /// Whether the node has data that it must hand off before leaving.
     holds: bool,
 }
 
@@ -165,12 +166,12 @@ impl Network {
         (identity.name, identity.node) = (new.into(), NodeId::of(new));
     }
 
-    /// Sets how long a transfer takes, from the moment when a node may begin it.
+    /// Sets how long the data transfer for a new layout takes.
     pub fn transfers_take(&mut self, transfer_ms: u64) {
         self.transfer_ms = transfer_ms;
     }
 
-    /// Sets whether a leaving node still has to hand over items.
+    /// Sets whether a leaving node still has data to hand off.
     pub fn holds(&mut self, name: &str, holds: bool) {
         self.host(name).holds = holds;
     }
@@ -189,7 +190,7 @@ impl Network {
         result
     }
 
-    /// The names of the nodes that run.
+    /// Returns the names of the running nodes.
     pub fn running(&self) -> Vec<String> {
         let running = self.hosts.iter().filter(|(_, host)| host.running.is_some());
         running.map(|(name, _)| name.clone()).collect()
@@ -212,7 +213,8 @@ impl Network {
         });
         let membership =
             Membership::new(host.identity.clone(), Pace::default(), memory, start_dice);
-        // The contract asks for this before the first tick. A disk of another node is not touched.
+        // `Membership::new` requires persisting before the first tick. Another node's disk must not
+        // be overwritten.
         if membership.fatal.is_none() {
             host.disk = Some(encode(&membership.persisted()));
         }
@@ -243,13 +245,13 @@ impl Network {
         self.host(name).disk = Some(disk);
     }
 
-    /// The node neither ticks nor reads for this time. Messages to it wait.
+    /// Pauses a node: it neither ticks nor receives, and its messages are buffered.
     pub fn pause(&mut self, name: &str, for_ms: u64) {
         let until_ms = self.now_ms + for_ms;
         self.host(name).asleep_until_ms = until_ms;
     }
 
-    /// These nodes reach only one another. Messages between the two sides are lost.
+    /// Partitions the given nodes from the rest. Messages across the partition are dropped.
     pub fn split(&mut self, side: &[&str]) {
         self.side = side.iter().map(ToString::to_string).collect();
     }
@@ -262,12 +264,12 @@ impl Network {
         self.disk_ms = disk_ms;
     }
 
-    /// Sets the faults of the network.
+    /// Sets the network's loss, duplication and delay.
     pub fn worsen(&mut self, faults: Faults) {
         self.faults = faults;
     }
 
-    /// Ends all faults of the network.
+    /// Restores a reliable network with the default delay.
     pub fn calm(&mut self) {
         self.faults = Faults::default();
     }
@@ -280,12 +282,12 @@ impl Network {
         self.now_ms
     }
 
-    /// The time at a node.
+    /// Returns a node's clocks, including its skew.
     pub fn now(&self, name: &str) -> Now {
         Now { wall_us: self.wall_us(name), monotonic_ms: self.now_ms }
     }
 
-    /// How far the other node's clock is ahead, as the first node measures it.
+    /// Returns how far the clock of `other` is ahead, as estimated by node `name`.
     pub fn clock_offset_us(&self, name: &str, other: &str) -> Option<i64> {
         let now = self.now(name);
         self.node(name).clock_offset_us(NodeId::of(other), now)
@@ -299,7 +301,7 @@ impl Network {
         &self.reported
     }
 
-    /// Messages and bytes sent so far.
+    /// Returns the total number of messages and bytes sent.
     pub fn traffic(&self) -> (u64, u64) {
         self.traffic
     }
@@ -310,8 +312,8 @@ impl Network {
         self.carry_out(name, out);
     }
 
-    /// Whether exactly these nodes are one cluster, in which all know the same, and all that can
-    /// hold data do.
+    /// Returns whether the nodes agree on the cluster, layout, catalog and each other's entries,
+    /// and all with nonzero weight are in the layout.
     pub fn is_settled(&self, names: &[&str]) -> bool {
         let first = self.node(names[0]);
         let stamp = |node: &Membership| {
@@ -335,7 +337,7 @@ impl Network {
         })
     }
 
-    /// Runs until the nodes are settled, and returns that time.
+    /// Runs until the nodes converge and returns that time, or `None` if `until_ms` passes first.
     pub fn settle(&mut self, names: &[&str], until_ms: u64) -> Option<u64> {
         while self.now_ms < until_ms {
             self.run_until(self.now_ms + TICK_MS);

@@ -1,4 +1,4 @@
-//! Tests with random faults of the network and random actions of operators.
+//! Property tests of membership with random network faults, crashes and merge orders.
 
 use proptest::prelude::*;
 
@@ -8,8 +8,8 @@ use super::*;
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// Whatever the network does while the nodes start, die and come back, there is one cluster and
-    /// one layout in the end.
+    /// Despite network faults, crashes and restarts, the nodes converge on one cluster and one
+    /// layout.
     #[test]
     fn a_bad_network_only_costs_time(
         seed in any::<u64>(),
@@ -50,7 +50,7 @@ proptest! {
         prop_assert_eq!(network.node("a").layout().map(|layout| layout.nodes().len()), Some(4));
     }
 
-    /// The order of arrival never matters: entries merge like the maximum.
+    /// Merging member entries takes the maximum, so the arrival order does not matter.
     #[test]
     fn entries_merge_in_any_order(
         entries in prop::collection::vec((1u64..3, 1u64..4, 0u8..4, 0u64..4), 1..8),

@@ -1,4 +1,4 @@
-//! Messages come out of frames as they went in, and bytes that are no frames are refused.
+//! Tests that messages round-trip through frames and that invalid frames are rejected.
 
 use super::super::{FIRST, NEWEST, samples};
 use super::*;
@@ -15,7 +15,7 @@ fn frames(messages: &[Message]) -> BytesMut {
     buffer
 }
 
-/// Feeds the stream in pieces of these sizes, over and over.
+/// Feeds `stream` to a decoder in chunks, cycling through `chunk_sizes`.
 fn decode_in_pieces(mut stream: &[u8], pieces: &[usize]) -> (Vec<Message>, Result<(), FrameError>) {
     let mut decoder = Decoder::new(NEWEST);
     let mut messages = Vec::new();
@@ -39,8 +39,8 @@ fn decode_in_pieces(mut stream: &[u8], pieces: &[usize]) -> (Vec<Message>, Resul
 
 #[test]
 fn a_probe_is_these_bytes() {
-    // Drawn in full so that a change of layout cannot slip in unseen:
-    // variant 6, id 300 as a varint.
+    // The bytes are spelled out to catch accidental format changes: variant 6, then id 300 as a
+    // varint.
     let frame = frames(&[Message::Probe { id: crate::message::MessageId(300) }]);
     let payload = [6, 0xac, 2];
     let mut expected = vec![0, 0, 0, 3];
@@ -73,7 +73,7 @@ fn a_stamp_tells_of_what_follows_and_is_no_message() {
         let mut broken = stamp.clone();
         broken[bit / 8] ^= 1 << (bit % 8);
         let read = decode_one(&broken, NEWEST);
-        // Without its first bit, the stamp is a frame with the length that it then claims.
+        // With its top bit cleared, a timestamp frame parses as the header of an ordinary frame.
         let is_seen = matches!(read, Err(FrameError::BadLength { .. })) || bit == 7;
         assert!(is_seen, "bit {bit}: {read:?}");
     }
@@ -88,7 +88,8 @@ fn an_oversized_message_leaves_the_buffer_alone() {
         Err(FrameError::TooLarge)
     );
     assert_eq!(buffer, before);
-    // The largest that fits: variant, digest, option and a four-byte length.
+    // The largest module that fits, after 38 bytes for the variant, digest, option tag and
+    // four-byte length.
     let largest = samples::module(MAX_FRAME_BYTES - 38);
     encode(&largest, NEWEST, &mut buffer).expect("fits to the byte");
     assert_eq!(buffer.len(), before.len() + HEADER_BYTES + MAX_FRAME_BYTES, "this is the largest");
@@ -135,7 +136,7 @@ fn impossible_lengths_and_ends_are_refused() {
 
 #[test]
 fn a_message_of_the_future_costs_itself_alone() {
-    // Variant 99, id 300, and any content that a later release may give it.
+    // Variant 99, id 300, and an arbitrary body that a future release might send.
     let payload = [99, 0xac, 2, 1, 2, 3];
     let mut stream = BytesMut::from(&[0, 0, 0, 6][..]);
     stream.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());
@@ -162,8 +163,8 @@ fn a_peer_is_not_told_what_its_version_has_no_words_for() {
 
 #[test]
 fn an_ill_formed_sibling_set_is_refused() {
-    // The type does not allow a set with a sibling that its context does not cover. So the test
-    // puts its bytes together: an empty context in front of the siblings of a real set.
+    // `SiblingSet` cannot represent a sibling that its causal context does not cover, so splice the
+    // bytes: an empty context followed by the siblings of a valid set.
     let write = samples::write(b"value");
     let mut frame = frames(std::slice::from_ref(&write));
     let payload = frame.split_off(HEADER_BYTES).to_vec();
@@ -201,7 +202,7 @@ proptest! {
         prop_assert!(messages.is_empty(), "random bytes passed a checksum");
     }
 
-    /// As above, but past the checksum, where the payload's decoder is.
+    /// Feeds random bytes directly to the payload decoder, bypassing the checksum.
     #[test]
     fn any_payload_decodes_or_is_refused(
         variant in 0u8..16,

@@ -1,8 +1,8 @@
-//! Messages of exchanges for tests: every question and every answer.
+//! Sample anti-entropy messages for tests.
 
 use super::*;
 
-/// Every question and answer of an exchange.
+/// Returns one of each anti-entropy request and response that release 0.1 supports.
 pub(super) fn exchanges() -> Vec<Message> {
     let partition = Partition(7);
     let items = vec![(key(), StateHash([3; 16]))];

@@ -1,4 +1,4 @@
-//! Samples of items that expire, and of such that a restore brings back.
+//! Sample messages for item expiry and restores.
 
 use bytes::Bytes;
 
@@ -10,7 +10,7 @@ use crate::message::{Message, MessageId};
 use crate::questions::Question;
 use crate::siblings::{SiblingSet, Version};
 
-/// A state whose value ends.
+/// Returns a sibling set whose value has an expiry time.
 pub fn expiring() -> SiblingSet {
     let expires = Some(Expiry { at_us: 5_000_000, since_us: 20 });
     let version = Version {
@@ -20,7 +20,7 @@ pub fn expiring() -> SiblingSet {
     SiblingSet::delta(&context(), dot(9), version)
 }
 
-/// One of each message.
+/// Returns a write, an expiry confirmation and a restore of an expiring item.
 pub fn messages(id: MessageId) -> [Message; 3] {
     let partition = Partition(3);
     [

@@ -1,4 +1,4 @@
-//! Messages about which items changed.
+//! Sample change feed messages for tests.
 
 use super::{key, set};
 use crate::changes::{self, Ask, From, Reached, Row, Stretch};
@@ -7,7 +7,7 @@ use crate::id::Partition;
 use crate::message::{Message, MessageId, Refusal};
 use crate::questions::{Answer, Question};
 
-/// One of each message.
+/// Returns one of each change feed request and response.
 pub fn messages(id: MessageId) -> Vec<Message> {
     let after = || Reached { log: 99, after: vec![300, 0] };
     let reached = || LogReached { log: 99, sequences: vec![300] };

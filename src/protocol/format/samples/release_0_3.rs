@@ -14,7 +14,7 @@ use crate::editing::Edit;
 use crate::message::{Ask, Message, MessageId, Refusal, Response};
 use crate::questions::Question;
 
-/// A catalog with a strict table, and with the kinds of modules that release 0.3 added.
+/// Returns a catalog with a strict table and the module kinds that release 0.3 added.
 fn catalog() -> Catalog {
     let module = |name: &str, kind| CatalogChange::SetReconciler {
         name: Arc::from(name),
@@ -46,7 +46,7 @@ fn catalog() -> Catalog {
     catalog
 }
 
-/// Returns the messages.
+/// Returns samples of the messages added in release 0.3.
 pub fn messages() -> Vec<Message> {
     let id = MessageId(1);
     let edit = Edit {

@@ -1,11 +1,11 @@
-//! Asks owners which items changed, on behalf of all readers of changes at this node.
+//! Fetches changes from primaries for all change feed consumers on this node.
 //!
-//! An item may have many megabytes of versions. If ten readers that come to it at once got it in
-//! ten answers, none of them would get it in time, and all would ask again. So readers that need
-//! the same share one answer, and while answers are large, only few are on their way at once.
+//! An item can be many megabytes. If ten consumers each fetched it at once, all would time out and
+//! retry. Identical fetches are therefore coalesced, and concurrency is limited while responses are
+//! large.
 //!
-//! Promises: every reader has its turn, in the order in which they asked; a reader does not get
-//! less than if it had asked alone.
+//! Guarantees: queued consumers are served in FIFO order, and sharing a fetch never makes a
+//! consumer miss a change.
 
 use std::collections::hash_map::DefaultHasher;
 use std::collections::{BTreeMap, VecDeque};
@@ -16,38 +16,38 @@ use super::super::super::id::NodeId;
 use super::super::super::io::{Errand, Io};
 use super::super::super::message::MessageId;
 
-/// About how many bytes of answers are on their way at once; one answer may always be, however
-/// large it is. Answers pass through the memory of this node and of the owner.
+/// Soft limit on the expected size of in-flight responses, which use memory on both nodes. One
+/// fetch is always allowed.
 const MAX_COMING_BYTES: usize = 16 << 20;
-/// How long an owner may take before this node probes it, and how often it does so then.
+/// Interval at which a primary is probed while its response is outstanding.
 const ANSWER_MS: u64 = 500;
-/// How long an owner that responds to probes may take: its answer may be large, and other nodes ask
-/// it, too. Clients wait for half a minute, so this leaves time for another owner.
+/// Timeout for a primary that still responds to probes; it may be busy or sending a large response.
+/// Clients wait 30 seconds, which leaves time to fail over.
 const LONGEST_ANSWER_MS: u64 = 20_000;
 
-/// What an owner was asked, and which readers wait for the answer.
+/// An in-flight change log read, and the consumers that share it.
 struct Question {
     node: NodeId,
     ask: Ask,
     message: MessageId,
-    /// The readers; the first one is that for which the node asked.
+    /// The waiting consumers. The first one started the fetch.
     readers: Vec<u64>,
     begun_ms: u64,
     due_ms: u64,
 }
 
-/// All questions that are on their way.
+/// Coalesces and throttles change log reads.
 #[derive(Default)]
 pub(super) struct OwnerQuestions {
     by_number: BTreeMap<u64, Question>,
-    /// The questions by the hash of what they ask: see [`likeness`].
+    /// Fetch ids by request [`fingerprint`].
     alike: BTreeMap<u64, u64>,
     line: VecDeque<u64>,
-    /// How large answers usually are.
+    /// A decaying maximum of recent response sizes.
     usual_bytes: usize,
 }
 
-/// A hash that is the same for all questions with the same answer, apart from `since_us`.
+/// Hashes the fields that must be equal for two fetches to be coalesced.
 fn likeness(node: NodeId, ask: &Ask) -> u64 {
     let mut hasher = DefaultHasher::new();
     (node, ask.table, &ask.partitions, &ask.from, ask.is_recent).hash(&mut hasher);
@@ -55,8 +55,8 @@ fn likeness(node: NodeId, ask: &Ask) -> u64 {
 }
 
 impl Question {
-    /// Whether the answer to this question also serves a reader that asks this. A reader that began
-    /// earlier may need more.
+    /// Returns whether this fetch also satisfies `request`. False if that consumer subscribed
+    /// earlier or has a lower limit.
     fn serves(&self, node: NodeId, ask: &Ask) -> bool {
         let is_alike = self.node == node
             && self.ask.table == ask.table
@@ -68,8 +68,8 @@ impl Question {
 }
 
 impl OwnerQuestions {
-    /// Asks an owner for a reader, unless another reader's question serves it. Where there is no
-    /// room for the answer, the reader waits until [`next`](Self::next) names it.
+    /// Starts a fetch for a consumer, or joins an equivalent one. At the in-flight limit, queues
+    /// the consumer until [`Self::next_queued`] returns it.
     pub fn ask(&mut self, io: &mut Io<'_>, reader: u64, node: NodeId, ask: Ask) {
         let likeness = likeness(node, &ask);
         let other = self.alike.get(&likeness).copied();
@@ -98,27 +98,28 @@ impl OwnerQuestions {
         self.alike.insert(likeness, number);
     }
 
-    /// An answer of this size arrived, or none will. Returns the readers that waited for it, first
-    /// the one that asked, and the time since which the answer covers all changes.
+    /// Removes a finished or failed fetch whose response had `bytes` bytes. Returns its consumers,
+    /// initiator first, and the subscription time that it used, or `None` if the id is unknown.
     pub fn take(&mut self, number: u64, bytes: usize) -> Option<(Vec<u64>, u64)> {
         let question = self.by_number.remove(&number)?;
         let likeness = likeness(question.node, &question.ask);
         if self.alike.get(&likeness) == Some(&number) {
             self.alike.remove(&likeness);
         }
-        // Large items often come together, and small answers are done soon.
+        // Raise the estimate at once and halve it gradually, since large items tend to cluster.
         self.usual_bytes = bytes.max(self.usual_bytes / 2);
         Some((question.readers, question.ask.since_us))
     }
 
-    /// The reader whose turn it is to ask again, if there is room for its answer.
+    /// Dequeues the next consumer. Returns `None` if the queue is empty or the in-flight limit is
+    /// reached.
     pub fn next(&mut self) -> Option<u64> {
         let coming_bytes = self.by_number.len().saturating_mul(self.usual_bytes);
         let is_room = self.by_number.is_empty() || coming_bytes < MAX_COMING_BYTES;
         if is_room { self.line.pop_front() } else { None }
     }
 
-    /// The questions that will not be answered, and the nodes that were asked.
+    /// Probes slow primaries, and returns the id and target node of each fetch that has timed out.
     pub fn overdue(&mut self, io: &mut Io<'_>) -> Vec<(u64, NodeId)> {
         let now_ms = io.now.monotonic_ms;
         let mut overdue = Vec::new();
@@ -130,7 +131,7 @@ impl OwnerQuestions {
             let is_there = node == io.me || !io.cluster.is_silent(node, now_ms);
             if is_there && now_ms < question.begun_ms + LONGEST_ANSWER_MS {
                 question.due_ms = now_ms + ANSWER_MS;
-                // Probes the node, so that this node soon knows if it hangs.
+                // Trigger a probe, so that a hung node is detected quickly.
                 io.errand(Errand::Silent(node));
                 continue;
             }
@@ -153,7 +154,7 @@ mod tests {
     use crate::message::Message;
     use crate::questions;
 
-    /// The question of a reader that is at this place and began at `since_us`.
+    /// Builds a request for the changes after `sequence`.
     fn behind(place: u64, since_us: u64) -> Ask {
         let partitions: Partitions = [Partition(0)].into_iter().collect();
         Ask {
@@ -166,7 +167,7 @@ mod tests {
         }
     }
 
-    /// The numbers of the questions that were asked since the last call.
+    /// Returns the ids of the fetches sent since the last call.
     fn asked(alone: &mut Alone) -> Vec<u64> {
         let messages = alone.errands().into_iter().filter_map(|errand| match errand {
             Errand::ToMyself(Message::Ask { id, .. }) => alone.desk.take_asked(id),
@@ -185,7 +186,8 @@ mod tests {
         let me = alone.desk.me;
         asking.ask(&mut alone.io(), 1, me, behind(5, 100));
         asking.ask(&mut alone.io(), 2, me, behind(5, 200));
-        // Reader 3 needs more than the first one, and reader 4 is at another place.
+        // Consumer 3 subscribed earlier and consumer 4 has another position, so neither can share
+        // the fetch.
         asking.ask(&mut alone.io(), 3, me, behind(5, 50));
         asking.ask(&mut alone.io(), 4, me, behind(6, 100));
         let numbers = asked(&mut alone);
@@ -232,7 +234,7 @@ mod tests {
             }
         }
         assert_eq!(served, [1, 2, 3]);
-        // Questions with small answers do not wait for one another.
+        // Fetches run concurrently again once responses are small.
         for reader in 4..30 {
             asking.ask(&mut alone.io(), reader, me, behind(reader, 0));
             asked(&mut alone).into_iter().for_each(|number| {

@@ -1,4 +1,5 @@
-//! Tests runs that are joined, cut short or misled, with answers made by hand.
+//! Tests quorum scans of one partition with scripted replica responses: merging, truncation,
+//! failures and invalid responses.
 
 use super::super::super::id::TableId;
 use super::super::super::samples;
@@ -21,7 +22,7 @@ fn rows(names: &[&str], done: bool) -> Rows {
     Rows { rows: rows.collect(), done }
 }
 
-/// A run in a partition whose owners are the first three of five nodes.
+/// Creates a scan of a partition whose primaries are the first three of five nodes.
 fn run(r: usize, strict: bool, down: &[u64]) -> Run {
     let preference: Vec<NodeId> = (1..=5).map(NodeId).collect();
     Run::new(&preference, 3, r, strict, ME, |node| !down.contains(&node.0))
@@ -39,7 +40,7 @@ fn give(run: &mut Run, node: u64, names: &[&str], done: bool) {
     run.on_rows(NodeId(node), &KeyRange::default(), false, rows(names, done));
 }
 
-/// The names of the joined items, and the last key that the run went through.
+/// Returns the keys of the merged items and the last key that the scan covered.
 fn joined(run: Run) -> (Vec<String>, Option<String>) {
     let name = |key: &ItemKey| String::from_utf8(key.parts().1).expect("text");
     let joined = run.join(false);
@@ -55,7 +56,7 @@ fn items_are_believed_up_to_the_least_last_key() {
     assert_eq!(run.state(), RunState::Waiting);
     give(&mut run, 2, &["a", "b", "d"], false);
     assert_eq!(run.state(), RunState::Met);
-    // Their states differ, so both give their rows.
+    // The state hashes differ, so full rows are fetched from both replicas.
     assert!(run.differ());
     assert_eq!(run.next(), [(NodeId(2), false)]);
     give(&mut run, 2, &["a", "b", "d"], false);
@@ -105,7 +106,7 @@ fn who_wants_states_gets_rows_only_where_they_differ() {
     assert!(!run.differ());
     assert_eq!(joined(run).0, ["a", "b"]);
 
-    // A stand-in holds an item that owners lack.
+    // A fallback node holds an item that the primaries do not have.
     let mut run = self::run(2, false, &[3]).of_states();
     assert_eq!(run.next().len(), 3);
     give(&mut run, 1, &["a"], true);
@@ -164,7 +165,7 @@ fn stand_ins_are_joined_and_do_not_count() {
     give(&mut run, 2, &["a"], true);
     assert_eq!(run.state(), RunState::Met);
     assert_eq!(joined(run).0, ["a", "b"]);
-    // With two of three owners away, the run cannot tell what is missing.
+    // With two of three primaries down, the scan cannot know which items are missing.
     let mut run = self::run(2, false, &[2, 3]);
     assert_eq!(asked(&mut run), nodes(&[1, 2, 4, 5]));
     give(&mut run, 1, &["a"], true);

@@ -1,8 +1,8 @@
-//! Answers the questions of readers of changes, and notes places for them when owners compare
-//! trees.
+//! Serves change feed reads from peers, and records matching change log positions when replicas
+//! compare Merkle roots.
 //!
-//! Promises: the changes are those of the node's own store, as of one moment; a node that is being
-//! filled, or does not keep changes yet, says so.
+//! Guarantees: changes come from one consistent snapshot of the local store. A node that is
+//! rebuilding, or does not log the table's changes yet, rejects the request.
 
 use super::super::super::changes::{self, Stretch};
 use super::super::super::effect::{StoreReply, StoreRequest, Stored};
@@ -12,13 +12,13 @@ use super::super::super::message::Refusal;
 use super::super::super::trees::Trees;
 use super::{Asker, PeerRequests, What, refusal};
 
-/// How many questions of readers and scans for pages are in hand at most.
+/// Maximum number of pending change feed reads and scans combined.
 const MAX_QUESTIONS: usize = 512;
-/// About how many bytes of values one answer has.
+/// Soft limit on value bytes per change feed response.
 const MAX_STRETCH_BYTES: usize = 1 << 20;
 
 impl PeerRequests {
-    /// A node asks for a reader what changed on this one.
+    /// Handles a peer's request to read the local change log on behalf of a change feed reader.
     pub fn on_follow(&mut self, io: &mut Io<'_>, asker: Asker, ask: changes::Ask) {
         let table = io.cluster.table(ask.table);
         let keeps = table.is_some_and(|table| table.definition.changes.is_some());
@@ -50,7 +50,7 @@ impl PeerRequests {
     }
 }
 
-/// The store has read the changes.
+/// Responds to a change feed request with the changes that the store read.
 pub(super) fn tell_changes(io: &mut Io<'_>, asker: Asker, stored: Stored) {
     let answer = match stored {
         Ok(StoreReply::Changes(found)) => found.ok_or(Refusal::ChangesGone),
@@ -64,8 +64,8 @@ fn tell(io: &mut Io<'_>, asker: Asker, answer: Result<Stretch, Refusal>) {
     io.answer::<changes::Question>(asker, answer);
 }
 
-/// Says which of a peer's trees are the same as this node's. Where both keep changes, each notes
-/// how far the other's log had come.
+/// Compares a peer's Merkle roots with the local ones. If both nodes have a change log, each
+/// records the other's log position for the matching trees.
 pub(super) fn compare_roots(
     io: &mut Io<'_>,
     trees: &Trees,
@@ -85,7 +85,7 @@ pub(super) fn compare_roots(
     Answer::RootsReached { verdicts, reached: mine }
 }
 
-/// How one of this node's trees compares with a peer's.
+/// Compares one Merkle root of a peer with the local root.
 fn verdict(trees: &Trees, width: u32, theirs: &Root) -> RootVerdict {
     match trees.root(theirs.partition, theirs.class) {
         Some(_) if trees.width() != width => RootVerdict::Unknown,

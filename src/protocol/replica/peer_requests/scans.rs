@@ -1,7 +1,7 @@
-//! Answers the coordinators of pages of items.
+//! Serves range scan requests from scan coordinators.
 //!
-//! Promises: a bounded number of such questions is in hand, and each reads a bounded number of
-//! rows; questions for which no client waits get the background's share of the store's time.
+//! Guarantees: the number of pending scans and the rows read by each are bounded. Background scans
+//! are charged to the background budget.
 
 use super::super::super::effect::{StoreError, StoreReply, StoreRequest, Stored};
 use super::super::super::id::Partition;
@@ -11,22 +11,20 @@ use super::super::super::repair::budget::Chore;
 use super::super::super::scan::{self, Scan};
 use super::{Asker, PeerRequests, What, refusal};
 
-/// How many scans for other nodes' pages are in hand at most. Each holds at most `MAX_SCAN_BYTES`
-/// and one row.
+/// Maximum number of pending scans for other nodes. Each holds at most `MAX_SCAN_BYTES` plus one
+/// row.
 const MAX_SCANS: usize = 512;
-/// About how many bytes of values a scan reads for a page: enough for a hundred ordinary items at
-/// once.
+/// Soft limit on value bytes read per scan: enough for a hundred typical items.
 const MAX_SCAN_BYTES: usize = 256 << 10;
-/// How many rows a scan goes through, including deleted items: some milliseconds of a reading
-/// thread.
+/// Maximum rows visited per scan, including tombstones: a few milliseconds on a reader thread.
 const MAX_SCAN_ROWS: usize = 2_048;
 
 impl PeerRequests {
-    /// The coordinator of a page asks for rows.
+    /// Handles a range scan request from a scan coordinator.
     pub fn on_scan(&mut self, io: &mut Io<'_>, asker: Asker, ask: scan::Ask) {
         let partition = ask.partition;
         let refusal = if !io.cluster.is_filled(partition) {
-            // This node is being filled: a row that it lacks would count as absent.
+            // The partition is being rebuilt, so a row not copied yet would be reported as absent.
             Some(Refusal::NotReady("it does not hold its data yet".to_owned()))
         } else if self.scans >= MAX_SCANS && asker.0 != io.me {
             Some(Refusal::Overloaded)
@@ -66,8 +64,8 @@ impl PeerRequests {
     }
 }
 
-/// The answer with what the store read for a page. An exchange replaces a row that cannot be read,
-/// once the trees know of it.
+/// Converts the store's reply into a scan response. On corruption, schedules a partition scrub so
+/// that anti-entropy replaces the row.
 pub(super) fn rows_of(
     io: &mut Io<'_>,
     partition: Partition,

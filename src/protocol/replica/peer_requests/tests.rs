@@ -1,4 +1,4 @@
-//! Questions that wait for their turn, and answers that wait for the store.
+//! Tests the bound on pending peer requests, and that responses wait for the store.
 
 use super::*;
 use crate::io::alone::Alone;

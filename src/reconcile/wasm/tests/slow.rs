@@ -1,12 +1,12 @@
-//! Endless calls of some modules beside quick calls of others.
+//! Tests that modules stuck in infinite loops do not block other modules.
 
 use std::thread;
 
 use super::super::lanes::MAX_SLOW_CALLS;
 use super::*;
 
-/// Workers with one thread, and without limits of fuel and time: an endless call goes on until the
-/// sandbox closes.
+/// Starts one worker with effectively unlimited fuel and time, so that an infinite loop runs until
+/// shutdown.
 fn one_thread() -> Workers {
     let limits =
         SandboxLimits { fuel: u64::MAX / 2, deadline_ms: 3_600_000, workers: 1, ..limits() };
@@ -15,7 +15,8 @@ fn one_thread() -> Workers {
     Workers::start(sandbox).expect("a thread")
 }
 
-/// The module `misbehave` under another digest: it has one more custom section.
+/// Returns the misbehaving test module with an extra custom section, which gives it a distinct
+/// digest.
 fn another_misbehave(number: u8) -> Vec<u8> {
     let mut module = MISBEHAVE.to_vec();
     module.extend([0, 2, 1, b'a' + number]);
@@ -43,12 +44,13 @@ fn who_spins_does_not_keep_others_waiting() {
     workers.sandbox().load(MISBEHAVE).expect("a module");
     let first = spin(&workers, MISBEHAVE);
     let second = spin(&workers, MISBEHAVE);
-    // There is one thread for quick calls, and the first call never ends.
+    // These merges complete although the pool has one fast-lane thread and the first call never
+    // returns.
     assert_eq!(newest(&workers), done("b"));
     assert_eq!(newest(&workers), done("b"));
     assert_eq!((workers.slow_calls(), workers.queue_depth()), (1, 1));
     assert!(first.try_recv().is_err() && second.try_recv().is_err());
-    // The sandbox does not wait for the endless call when it closes.
+    // Shutdown aborts the infinite loop instead of waiting for it.
     workers.close();
     assert_eq!(first.recv(), Ok(GuestReply::Overloaded));
     assert_eq!(second.recv(), Ok(GuestReply::Overloaded));
@@ -63,7 +65,7 @@ fn the_slow_lane_has_an_end_and_the_quick_one_goes_on() {
         workers.sandbox().load(module).expect("a module");
         spinning.push(spin(&workers, module));
     }
-    // The last of them is cut short, since the slow lane has no room for it.
+    // The last call is aborted, because the slow lane is full.
     let last = spinning.pop().expect("five");
     assert_eq!(last.recv(), Ok(GuestReply::Overloaded));
     assert_eq!(workers.slow_calls(), MAX_SLOW_CALLS as u64);
@@ -78,7 +80,7 @@ fn the_slow_lane_has_an_end_and_the_quick_one_goes_on() {
 #[test]
 fn a_module_that_is_quick_again_is_let_back() {
     let limits = SandboxLimits {
-        // This is some tenths of a second: many quanta.
+        // Fuel for a few hundred milliseconds, which is many time slices.
         fuel: 300_000_000,
         workers: 1,
         ..limits()
@@ -87,13 +89,13 @@ fn a_module_that_is_quick_again_is_let_back() {
     sandbox.load(MISBEHAVE).expect("a module");
     let workers = Workers::start(sandbox).expect("a thread");
     let spinning = spin(&workers, MISBEHAVE);
-    // These wait behind the slow call, whichever lane they meet. They may wait too long if the
-    // machine is busy enough.
+    // These requests queue behind the slow call. On a very busy host they may time out with
+    // `Overloaded`.
     let behind = [(); 3].map(|()| misbehave(&workers, "fine"));
     let legal = [done("finex"), GuestReply::Overloaded];
     assert!(behind.iter().all(|reply| legal.contains(reply)), "{behind:?}");
     assert_eq!(spinning.try_recv(), Ok(failed("ran out of fuel (limit 300000000)")));
-    // The thread of the slow lane ends a moment after its last answer.
+    // The slow-lane thread exits shortly after sending its last response.
     while workers.slow_calls() > 0 {
         thread::yield_now();
     }

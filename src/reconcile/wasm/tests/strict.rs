@@ -1,11 +1,12 @@
-//! What modules say to strict tables.
+//! Tests of the operation validation that modules provide for strict tables.
 
 use super::*;
 
 #[test]
 fn what_is_no_operation_is_told_from_what_the_state_forbids() {
     let (counter, sum) = (built_in("counter"), built_in("pn-counter"));
-    // With an empty section, the released bytes run as they are: they say nothing to strict tables.
+    // An extra custom section changes the digest, so the released binary runs. It does not export
+    // the `strict` interface.
     let silent = [sum, &[0, 2, 1, b'x']].concat();
     let workers = workers(&[counter, sum, &silent]);
     let stock = operation(r#"{"set":2,"min":0}"#, 1);

@@ -1,4 +1,4 @@
-//! One node of the model: a real store, frozen between two steps, and its relation to the
+//! A node of the change feed model: a snapshot of a real store, and the node's role for the
 //! partition.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,20 +18,20 @@ use crate::store::memory::{MemoryStore, Snapshot};
 pub const TABLE: TableId = TableId(1);
 pub const PARTITION: Partition = Partition(0);
 const CLASS: Class = 2;
-/// For how long changes are kept, in milliseconds.
+/// Retention period of the change log.
 pub const KEPT_MS: u64 = 3_600_000;
-/// A node's relation to the partition.
+/// A node's role for the modelled partition.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Place {
     Elsewhere,
-    /// A layout gives it the partition, and it is being filled.
+    /// A new layout assigns the partition to the node, which is still receiving its data.
     Joining,
-    /// It owns the partition, lost its disk, and is being filled again.
+    /// The node is a primary that lost its disk and is being rebuilt.
     Refilling,
     Owner,
 }
 
-/// What a node stores; the states of the model share it.
+/// Immutable contents of a node's store, shared between model states.
 #[derive(Debug)]
 pub struct Stored {
     snapshot: Snapshot,
@@ -43,7 +43,7 @@ pub struct Stored {
 #[derive(Clone, Debug)]
 pub struct Node {
     pub place: Place,
-    /// How often the node lost its disk.
+    /// Number of times that the node has lost its disk.
     pub disks: u64,
     pub stored: Arc<Stored>,
 }
@@ -94,7 +94,7 @@ impl Stored {
         set.map_or(StateHash::OF_NOTHING, SiblingSet::hash)
     }
 
-    /// The id of the log, and its last number.
+    /// Returns the change log's id and latest sequence number.
     pub fn reached(&self) -> (u64, u64) {
         (self.log.log, self.log.of(PARTITION))
     }
@@ -149,7 +149,7 @@ impl Node {
     }
 }
 
-/// Notes at which places of their logs two owners were alike.
+/// Records the change log positions at which two primaries had the same state.
 pub fn note(node: &mut Node, mine: (u64, u64), theirs: (u64, u64)) {
     let reached = |(log, sequence)| LogReached { log, sequences: vec![sequence] };
     let (mine, theirs) = (reached(mine), reached(theirs));

@@ -1,9 +1,9 @@
-//! Tests access keys that are made, changed and revoked while nodes crash and are cut off.
+//! Tests creating, updating and revoking access keys under crashes and network partitions.
 
 use super::*;
 use crate::protocol::access::{Key, KeyId, Maker, Secret};
 
-/// The key with this number after its `change`th change.
+/// Builds the given revision of the test access key with this number.
 fn key(number: u8, change: u64) -> Box<Key> {
     Box::new(Key {
         name: format!("k{number} {change}").into(),
@@ -23,13 +23,13 @@ fn id(number: u8) -> KeyId {
     KeyId([number; 10])
 }
 
-/// Plays operators with few keys, so that their changes of one key often meet. Returns what did not
-/// hold; none when everything did.
+/// Applies random changes to a few access keys, so that the changes often conflict. Returns the
+/// first violation, or `None` if there is none.
 fn play_keys(seed: u64) -> Option<String> {
     let mut dice = Dice::from_seed(seed);
     let mut below = move |bound: u64| dice.next_u64() % bound;
     let nodes = if seed.is_multiple_of(2) { 3 } else { 5 };
-    // Members of 0.1 have no keys.
+    // Release 0.1 does not support access keys, so do not mix releases.
     let mut world = world_of(seed, nodes, 5, false);
     let mut revoked: BTreeSet<u8> = BTreeSet::new();
     for round in 0..30u64 {
@@ -102,7 +102,7 @@ fn a_revoked_key_opens_nothing_again_whoever_was_cut_off() {
     }
 }
 
-/// An operator who makes a key learns which nodes do not know it yet.
+/// The response to an access key change lists the nodes that have not confirmed it.
 #[test]
 fn those_that_cannot_hear_are_named() {
     let mut world = world_of(4, 3, 0, false);
@@ -119,7 +119,7 @@ fn those_that_cannot_hear_are_named() {
     let revoke = CatalogChange::RevokeKeys { ids: [id(1)].into(), keeps_made: false };
     assert_eq!(unconfirmed(&mut world, &revoke), 1);
     let catalog = |world: &World, node| world.machine(node).expect("it is up").catalog().clone();
-    // The node goes on with what it knows, and hears of the rest later.
+    // The isolated node keeps its stale keys, and catches up after the partition heals.
     assert!(catalog(&world, 2).keys().any(|(known, _)| known == id(1)));
     world.mend();
     assert!(world.run_until(PATIENCE_MS, |world| {

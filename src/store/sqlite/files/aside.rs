@@ -1,8 +1,9 @@
-//! Sets a whole store aside, or its part for strict tables, so that an empty one takes its place.
+//! Archives a store, or only its strict tables, by moving the files into a subdirectory. The node
+//! then starts with an empty store.
 //!
-//! Promises: nothing is deleted. The store that was set aside lies in a folder of its own, and can
-//! be opened there. If the process ends halfway, file 0, which says whose store it is, is still in
-//! its place, and the files that have gone are known to be set aside and not lost.
+//! Guarantees: nothing is deleted, and the archived store can be opened in its subdirectory. After
+//! a crash halfway, file 0, which identifies the node, is still in place, and marker files show
+//! that the missing files were moved deliberately.
 
 use std::fs;
 use std::io;
@@ -14,7 +15,8 @@ use crate::sqlite::OpenError;
 use crate::sqlite::files::open::lock;
 use crate::sqlite::strict;
 
-/// Moves the files of the store in `dir` into a new folder there, called after `name`.
+/// Moves the store's files from `dir` into a new subdirectory named after `name`, and returns its
+/// path.
 pub fn set_aside(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     let _lock = lock(dir)?;
     let failed = |source| OpenError::io(dir, source);
@@ -27,12 +29,13 @@ pub fn set_aside(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     let has_strict = strict.exists();
     if has_strict {
         fs::rename(&strict, strict::folder(&aside)).map_err(failed)?;
-        // As long as file 0 is there, it asks for the folder.
+        // Leave a placeholder: while file 0 is in place, opening the store requires the strict
+        // store's directory.
         fs::create_dir(&strict).map_err(failed)?;
         repair::mark(&strict, 0).map_err(failed)?;
     }
     for number in (0..files).rev() {
-        // The log goes first: a database without its log would be an older one.
+        // Move the WAL first: a database without its WAL would lack the latest commits.
         move_parts(&file::path(dir, number), ["-wal", "-shm", ""], &aside)?;
     }
     if has_strict {
@@ -45,7 +48,8 @@ pub fn set_aside(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     Ok(aside)
 }
 
-/// Brings the part for strict tables back from a store that was just set aside, if it has one.
+/// Moves the strict-table store back out of a store that was just archived. Does nothing if there
+/// is none.
 pub fn take_strict_back(dir: &Path, aside: &Path) -> Result<(), OpenError> {
     let _lock = lock(dir)?;
     let strict = strict::folder(aside);
@@ -54,14 +58,14 @@ pub fn take_strict_back(dir: &Path, aside: &Path) -> Result<(), OpenError> {
     }
     let failed = |source| OpenError::io(dir, source);
     fs::rename(&strict, strict::folder(dir)).map_err(failed)?;
-    // The store that was set aside asks for the folder.
+    // Leave a placeholder: opening the archived store requires the strict store's directory.
     fs::create_dir(&strict).map_err(failed)?;
     repair::mark(&strict, 0).map_err(failed)?;
     sync_folder(dir).map_err(failed)
 }
 
-/// Does the same as [`set_aside`] with the part for strict tables alone, which gets a new life; none if
-/// there is none.
+/// Archives only the strict-table store, so that its replacement gets a new store id. Returns the
+/// archive directory, or `None` if there is no such store.
 pub fn set_strict_aside(dir: &Path, name: &str) -> Result<Option<PathBuf>, OpenError> {
     let _lock = lock(dir)?;
     let strict = strict::folder(dir);
@@ -71,7 +75,7 @@ pub fn set_strict_aside(dir: &Path, name: &str) -> Result<Option<PathBuf>, OpenE
     }
     let aside = new_folder(dir, name)?;
     repair::mark(&strict, 0).map_err(|error| OpenError::io(&strict, error))?;
-    // The database goes first: what is left without it is recognised as a remnant.
+    // Move the database first: WAL and shared-memory files without it are recognized as leftovers.
     move_parts(&path, ["", "-wal", "-shm"], &aside)?;
     for folder in [aside.as_path(), &strict, dir] {
         sync_folder(folder).map_err(|error| OpenError::io(folder, error))?;
@@ -79,7 +83,7 @@ pub fn set_strict_aside(dir: &Path, name: &str) -> Result<Option<PathBuf>, OpenE
     Ok(Some(aside))
 }
 
-/// Makes a folder that is called after `name`. Stores that were set aside earlier stay.
+/// Creates the subdirectory `name`, adding a numeric suffix if needed to preserve earlier archives.
 fn new_folder(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     let names = (1..).map(|turn| match turn {
         1 => name.to_owned(),
@@ -92,7 +96,8 @@ fn new_folder(dir: &Path, name: &str) -> Result<PathBuf, OpenError> {
     Ok(aside)
 }
 
-/// Moves those parts of a database that exist into a folder, in the order of these suffixes.
+/// Moves the files of one SQLite database into `directory`, in the order of `suffixes`. Skips
+/// missing files.
 fn move_parts(path: &Path, suffixes: [&str; 3], folder: &Path) -> Result<(), OpenError> {
     for suffix in suffixes {
         let mut from = path.as_os_str().to_owned();
@@ -142,7 +147,7 @@ mod tests {
     fn an_end_amid_it_leaves_a_store_that_wants_to_be_filled() {
         let dir = tempfile::tempdir().expect("a folder");
         open(dir.path(), 7).close();
-        // The store is left as if the process had ended before it moved file 0.
+        // Simulate a crash during archiving, just before file 0 is moved.
         for number in 0..3 {
             repair::mark(dir.path(), number).expect("a mark");
         }

@@ -1,34 +1,32 @@
-//! Makes the system forget the cached pages of a file, so that later reads return what is on the
-//! disk.
+//! Evicts a file from the OS page cache, so that later reads return the on-disk contents.
 //!
-//! A process that ends after a failed sync leaves files that look whole: Linux keeps the pages that
-//! the disk did not take, and calls them clean. The next process would read commits from memory
-//! that are on no disk, and acknowledge further ones after them; a power cut would take them all
-//! (Rebello et al., *Can Applications Recover from fsync Failures?*, USENIX ATC 2020). The same
-//! happens without any failed sync when a process is killed, and the system fails to write out what
-//! the process left. Writing the same bytes again does not help: on ext4 the file goes on reading
-//! as zeros after the power cut, because the system believes that it has noted where these bytes
-//! lie.
+//! After a failed fsync, Linux keeps the unwritten pages in the cache and marks them clean. A
+//! restarted process would read commits that are not on disk and acknowledge further commits on top
+//! of them, and a power failure would lose them all (Rebello et al., *Can Applications Recover from
+//! fsync Failures?*, USENIX ATC 2020). The same happens if a process is killed and background
+//! writeback then fails. Rewriting the same bytes does not help: on ext4 the range still reads as
+//! zeros after a power failure, because the kernel believes that the extent mapping is already
+//! recorded.
 //!
-//! Promises: after [`forget`] a file reads as it lies on the disk, and the system notes anew where
-//! later writes lie. Not promised: that pages go which another program has mapped into its memory;
-//! and that systems without `posix_fadvise` forget anything.
+//! Guarantees: after [`evict`], reads return the on-disk contents, and later writes record their
+//! extent mapping again. Not guaranteed: eviction of pages that another process has memory-mapped,
+//! or any eviction on systems without `posix_fadvise`.
 
 use std::io;
 use std::path::Path;
 
 use crate::held::Held;
 
-/// Writes out the cached pages of a file that still need it, and makes the system forget all of
-/// them. Does nothing if there is no such file.
+/// Flushes a file's dirty pages and evicts all of its pages from the OS page cache. Does nothing if
+/// the file does not exist.
 pub fn forget(path: &Path) -> io::Result<()> {
     let file = match Held::open(path) {
         Ok(file) => file,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    // The first sync may report a failure from before this process. The pages that failed then are
-    // forgotten below; a disk that still has trouble fails again.
+    // The first fsync may report a writeback error that predates this process. The affected pages
+    // are evicted below, and a disk that is still faulty fails the retry.
     if let Err(error) = file.sync_all() {
         tracing::warn!(path = %path.display(), %error, "the disk did not take a part of this file");
         file.sync_all()?;

@@ -1,25 +1,22 @@
-//! One SQLite file: its schema, the settings of connections to it, and the meaning of its errors.
+//! Schema, connection settings and error mapping of one SQLite database file.
 //!
 //! Schema 2 of `items-NN.db`:
 //!
 //! ```text
-//! items(id, partition, key, row)        rows, see row.rs; an id is never given twice
-//! places(partition, key, id)            the index of their keys; it lacks the newest
-//!                                       rows, see unfiled.rs
-//! hints(sequence, target, partition, key)
-//!                                       an item held for another node; adding
-//!                                       one again gives it a new sequence
-//! meta(name, bytes)                     the node's records; file 0 only
-//! store(name, number)                   what the store knows of itself
+//! items(id, partition, key, row)           encoded rows; ids are never reused
+//! places(partition, key, id)               key index; the newest rows are indexed lazily
+//! hints(sequence, target, partition, key)  hinted handoff; re-adding assigns a new sequence
+//! meta(name, bytes)                        the node's metadata records; file 0 only
+//! store(name, number)                      integer properties of the store itself
 //! ```
 //!
-//! Items lie in a rowid table in the order in which they came: for 1 KB values that is several
-//! times cheaper than `WITHOUT ROWID`, whose inner pages carry whole rows. The index is a table of its own, because SQLite would update an index of its own
-//! with every row.
+//! Items are stored in a rowid table in insertion order. For 1 KB values that is several times
+//! cheaper than `WITHOUT ROWID`, whose interior pages hold entire rows. The key index is a separate
+//! table, because SQLite would update a native index on every insert.
 //!
-//! Schema 1 had `items_by_key`, an SQLite index on (partition, key), in its place.
+//! Schema 1 used the native index `items_by_key` on (partition, key) instead.
 //!
-//! 64-bit unsigned numbers are stored as the signed ones with the same bits.
+//! A `u64` is stored as the `i64` with the same bits.
 
 use std::ops::{Deref, DerefMut};
 use std::path::{Path, PathBuf};
@@ -33,38 +30,37 @@ use crate::held::Held;
 use crate::protocol::effect::StoreError;
 use crate::sqlite::{Durability, OpenError};
 
-/// The schema that this code writes; older ones are migrated at open.
+/// Schema version of newly created files. Older files are migrated when opened.
 pub const SCHEMA_VERSION: i64 = 2;
-/// The same schema in a file that has rows which 0.1 cannot read. Because of this number 0.1
-/// refuses the file; otherwise it would take those rows for damaged.
+/// Schema version of a file that contains rows that release 0.1 cannot decode. The tables are
+/// unchanged; the version makes 0.1 reject the file instead of treating those rows as corrupt.
 pub const WITH_NEWER_ROWS: i64 = 3;
-/// The same schema in file 0 of a store with strict tables. Because of this number 0.2 refuses the
-/// store; otherwise it would take no part in their groups.
+/// Schema version of file 0 in a store with strict tables. The tables are unchanged; the version
+/// makes release 0.2, which cannot participate in Raft groups, reject the store.
 pub const WITH_STRICT_TABLES: i64 = 4;
 
-/// Marks a database as one of kinfold's: `knfd`.
+/// SQLite `application_id` of kinfold's databases: ASCII `knfd`.
 const APPLICATION_ID: i64 = 0x6b6e_6664;
 
-/// Four rows of 1 KB fit a page, and an update rewrites a page. Most file systems and disks have
-/// pages of this size, too.
+/// SQLite page size. A page holds four 1 KB rows, and an update rewrites a full page. Matches the
+/// block size of most file systems and disks.
 pub const PAGE_BYTES: u64 = 4096;
 
-/// The permissions of a new file, less the process's umask: the same as SQLite's.
+/// Permissions of a new database file before the umask, matching SQLite's default.
 const MODE: u32 = 0o644;
 
-/// Page cache of a writer: the inner pages of a table and index of some ten
+/// Page cache size of a writer connection: enough for the interior B-tree pages of about ten
 /// million rows.
 const WRITER_CACHE_KIB: i64 = 4 * 1024;
 
-/// Page cache of each reader of each file. Small, because a reader's cache is
-/// void after every commit; the system's page cache serves what it misses.
+/// Page cache size of a reader connection. It is small because every commit invalidates it; the OS
+/// page cache serves the misses.
 pub const READER_CACHE_KIB: i64 = 2 * 1024;
 
-/// To which size the log file is cut after a checkpoint.
+/// Size to which the WAL file is truncated after a checkpoint.
 const MAX_LOG_BYTES: u64 = 64 * 1024 * 1024;
 
-/// How long to wait for a lock on a file that another program holds: only a tool that was started
-/// on the file can hold one.
+/// Timeout for acquiring a file lock. Only an external tool such as `sqlite3` can hold one.
 pub const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const SCHEMA: &str = "
@@ -89,7 +85,7 @@ const SCHEMA: &str = "
     CREATE TABLE store(name TEXT PRIMARY KEY, number INTEGER NOT NULL) WITHOUT ROWID;
 ";
 
-/// Migrates schema 1 to schema 2.
+/// SQL that migrates schema 1 to schema 2 by replacing the native key index with a table.
 const MIGRATION: &str = "
     CREATE TABLE places(
         partition INTEGER NOT NULL,
@@ -104,26 +100,27 @@ const MIGRATION: &str = "
     PRAGMA user_version = 2;
 ";
 
-/// The name of a file of the store.
+/// Returns the path of the database file with the given index.
 pub fn path(data_dir: &Path, file: u32) -> PathBuf {
     data_dir.join(format!("items-{file:02}.db"))
 }
 
-/// Where SQLite keeps the log of a file of the store.
+/// Returns the path of a database file's WAL.
 pub fn log_path(data_dir: &Path, file: u32) -> PathBuf {
     data_dir.join(format!("items-{file:02}.db-wal"))
 }
 
-/// The file that marks a file of the store as suspect, see suspicion.rs.
+/// Returns the path of the marker file that requests an integrity check of a database file at the
+/// next startup.
 pub fn mark_path(data_dir: &Path, file: u32) -> PathBuf {
     data_dir.join(format!("items-{file:02}.suspect"))
 }
 
-/// A connection to a file of the store. Each connection holds the process's only descriptor of the
-/// file, so that the descriptor is not closed while another connection needs its locks
-/// (base/held.rs).
+/// A SQLite connection with a reference to the process's shared descriptor of the database file.
+/// The reference keeps the descriptor open, because closing it would release the POSIX locks of all
+/// connections.
 pub struct Database {
-    /// Closed first.
+    /// Declared first, so that the connection is closed before the file descriptor.
     connection: Connection,
     held: Held,
 }
@@ -147,7 +144,7 @@ impl Database {
         Ok(Database { connection, held })
     }
 
-    /// The descriptor, for operations that SQLite does not offer.
+    /// Returns the file descriptor, for system calls that SQLite does not expose.
     pub fn held(&self) -> &Held {
         &self.held
     }
@@ -167,27 +164,27 @@ impl DerefMut for Database {
     }
 }
 
-/// The state of a file when it is opened.
+/// The schema found in a database file when it is opened.
 pub enum Kind {
-    /// The file is empty.
+    /// The database has no tables yet.
     Empty,
-    /// A kinfold file of this schema.
+    /// A kinfold database with the current schema.
     Ours,
-    /// A kinfold file of an earlier schema.
+    /// A kinfold database with an older schema, which needs migration.
     Older,
 }
 
-/// Opens the only connection that writes to a file. It makes the file if need be, and migrates a
-/// file of an earlier schema.
+/// Opens the single write connection to a database file, creating the file or migrating its schema
+/// if necessary.
 ///
-/// The connection syncs every commit, whatever the store's durability: see [`set_durability`].
+/// The connection fsyncs every commit until [`set_durability`] changes that.
 pub fn open_writer(path: &Path, max_bytes: Option<u64>) -> Result<(Database, Kind), OpenError> {
     let sqlite = |source| OpenError::sqlite(path, source);
     let held = Held::open_or_make(path, MODE).map_err(|source| OpenError::io(path, source))?;
     let connect = || log_writes::LAYER.connect(path, OpenFlags::default());
     let connection = Database::with(held, path, connect)?;
-    // This comes before the first read: another program that has just read the file may be emptying
-    // its log.
+    // Set the busy timeout before the first read: an external reader may be checkpointing the WAL
+    // as it closes.
     set_up(&connection).map_err(sqlite)?;
     let mut kind = kind(&connection, path)?;
     connection
@@ -214,8 +211,8 @@ pub fn open_writer(path: &Path, max_bytes: Option<u64>) -> Result<(Database, Kin
     Ok((connection, kind))
 }
 
-/// Opens a connection that only reads, to a file that is open for writing, with a page
-/// cache of at most this size.
+/// Opens a read-only connection with a page cache of at most `cache_kib`. The file must already be
+/// open for writing.
 pub fn open_reader(path: &Path, cache_kib: i64) -> Result<Database, OpenError> {
     let sqlite = |source| OpenError::sqlite(path, source);
     let flags = OpenFlags::SQLITE_OPEN_READ_ONLY | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -231,7 +228,7 @@ pub fn open_reader(path: &Path, cache_kib: i64) -> Result<Database, OpenError> {
     Ok(connection)
 }
 
-/// Opens a connection that moves a file's log into the database while another connection writes.
+/// Opens a connection that checkpoints the WAL concurrently with the writer.
 pub fn open_mover(path: &Path) -> Result<Database, OpenError> {
     let sqlite = |source| OpenError::sqlite(path, source);
     let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
@@ -246,11 +243,11 @@ pub fn open_mover(path: &Path) -> Result<Database, OpenError> {
     Ok(connection)
 }
 
-/// Settings for every connection that runs the same statements again and again.
+/// Applies the settings common to reader and writer connections, which reuse prepared statements.
 fn set_up(connection: &Connection) -> rusqlite::Result<()> {
     connection.busy_timeout(BUSY_TIMEOUT)?;
-    // Each statement keeps one plan. Otherwise SQLite would compile a join anew whenever other
-    // values are bound to it, which costs more than the join.
+    // Enable the query planner stability guarantee. Otherwise SQLite recompiles a join whenever its
+    // parameters change, which costs more than running it.
     connection.set_db_config(DbConfig::SQLITE_DBCONFIG_ENABLE_QPSG, true).map(drop)
 }
 
@@ -274,14 +271,14 @@ fn kind(connection: &Connection, path: &Path) -> Result<Kind, OpenError> {
     }
 }
 
-/// Migrates a file of schema 1, in one transaction.
+/// Migrates a database from schema 1 to schema 2 in one transaction.
 fn migrate(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     tracing::warn!(
         path = %path.display(),
         "the index of a file is made anew, as this release has it; this takes some seconds for \
          each million items"
     );
-    // The index of a large file does not fit the cache.
+    // Allow cache spills, because the key index of a large database does not fit in the page cache.
     connection.execute_batch("PRAGMA cache_spill = ON")?;
     let transaction = connection.unchecked_transaction()?;
     transaction.execute_batch(MIGRATION)?;
@@ -290,7 +287,7 @@ fn migrate(connection: &Connection, path: &Path) -> rusqlite::Result<()> {
     connection.execute_batch("PRAGMA cache_spill = OFF")
 }
 
-/// Makes the tables and the first numbers of an empty file, in one transaction.
+/// Creates the tables and initial properties of an empty database in one transaction.
 pub fn create(connection: &Connection, numbers: &[(&str, u64)]) -> rusqlite::Result<()> {
     let transaction = connection.unchecked_transaction()?;
     transaction.execute_batch(SCHEMA)?;
@@ -303,8 +300,8 @@ pub fn create(connection: &Connection, numbers: &[(&str, u64)]) -> rusqlite::Res
     transaction.commit()
 }
 
-/// Notes that a file has what releases before this schema cannot read, in the transaction that
-/// writes the first of it.
+/// Raises the schema version to at least `version`, so that older releases reject the file. Call it
+/// in the transaction that first writes data they cannot read.
 pub fn raise_schema(connection: &Connection, schema: i64) -> rusqlite::Result<()> {
     match self::schema(connection)? {
         found if found >= schema => Ok(()),
@@ -312,13 +309,13 @@ pub fn raise_schema(connection: &Connection, schema: i64) -> rusqlite::Result<()
     }
 }
 
-/// The schema of a file.
+/// Returns the database's schema version.
 pub fn schema(connection: &Connection) -> rusqlite::Result<i64> {
     let mut schema = connection.prepare_cached("PRAGMA user_version")?;
     schema.query_row([], |row| row.get(0))
 }
 
-/// Sets whether every commit is synced.
+/// Sets whether the connection fsyncs every commit.
 pub fn set_durability(connection: &Connection, durability: Durability) -> rusqlite::Result<()> {
     connection.execute_batch(match durability {
         Durability::Commit => "PRAGMA synchronous = FULL",
@@ -326,7 +323,7 @@ pub fn set_durability(connection: &Connection, durability: Durability) -> rusqli
     })
 }
 
-/// Reads a number from the table `store`.
+/// Reads an integer property from the `store` table. Returns `None` if it is not set.
 pub fn number(connection: &Connection, name: &str) -> rusqlite::Result<Option<u64>> {
     connection
         .query_row("SELECT number FROM store WHERE name = ?1", [name], |row| row.get::<_, i64>(0))
@@ -334,7 +331,7 @@ pub fn number(connection: &Connection, name: &str) -> rusqlite::Result<Option<u6
         .map(|number| number.map(i64::cast_unsigned))
 }
 
-/// Stores a number in the table `store`.
+/// Writes an integer property to the `store` table.
 pub fn set_number(connection: &Connection, name: &str, value: u64) -> rusqlite::Result<()> {
     connection
         .execute(
@@ -345,14 +342,14 @@ pub fn set_number(connection: &Connection, name: &str, value: u64) -> rusqlite::
         .map(drop)
 }
 
-/// The result of a checkpoint.
+/// The result of a WAL checkpoint.
 pub struct Checkpoint {
-    /// Pages that still wait in the log for the next one.
+    /// Number of WAL pages left for the next checkpoint.
     pub left_pages: u64,
 }
 
-/// Moves the log's pages into the database file. With `cut` it waits for readers and empties the
-/// log, too.
+/// Checkpoints the WAL into the database file. With `truncate`, also waits for readers and
+/// truncates the WAL.
 pub fn checkpoint(connection: &Connection, cut: bool) -> rusqlite::Result<Checkpoint> {
     let sql =
         if cut { "PRAGMA wal_checkpoint(TRUNCATE)" } else { "PRAGMA wal_checkpoint(PASSIVE)" };
@@ -362,9 +359,8 @@ pub fn checkpoint(connection: &Connection, cut: bool) -> rusqlite::Result<Checkp
     })
 }
 
-/// Does the same while other connections read. With `patience` it waits for readers and empties the
-/// log, but waits no longer than this; pages that readers still need are left for the next
-/// checkpoint.
+/// Checkpoints the WAL concurrently with readers. With a `timeout`, waits up to that long for
+/// readers and truncates the WAL. Pages that readers still need remain for the next checkpoint.
 pub fn checkpoint_within(
     connection: &Connection,
     patience: Option<Duration>,
@@ -378,10 +374,10 @@ pub fn checkpoint_within(
     done
 }
 
-/// Translates an error of SQLite for the store's callers.
+/// Converts a SQLite error to a [`StoreError`].
 pub fn meaning(error: &rusqlite::Error) -> StoreError {
-    // The index of the log grows with the log. SQLite reports an I/O error when there is no room
-    // for that.
+    // The WAL index (`-shm` file) grows with the WAL. SQLite reports a full disk as an I/O error in
+    // that case.
     let extended = error.sqlite_error().map(|error| error.extended_code);
     if extended == Some(ffi::SQLITE_IOERR_SHMSIZE) {
         return StoreError::Full;
@@ -391,14 +387,14 @@ pub fn meaning(error: &rusqlite::Error) -> StoreError {
         Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase) => {
             StoreError::Corrupt(error.to_string())
         }
-        // Nothing was changed when SQLite did not get a lock.
+        // Safe to retry: nothing was modified if SQLite could not acquire a lock.
         Some(ErrorCode::DatabaseBusy | ErrorCode::DatabaseLocked) => StoreError::Overloaded,
         _ => StoreError::Io(error.to_string()),
     }
 }
 
-/// Whether the error says that the disk did not take a sync. Pages that the system still has in
-/// memory may then be lost, although a second sync would succeed.
+/// Returns whether the error is an fsync failure. After one, cached pages may be lost even though a
+/// second fsync would succeed.
 pub fn is_failed_sync(error: &rusqlite::Error) -> bool {
     error.sqlite_error().is_some_and(|error| {
         matches!(error.extended_code, ffi::SQLITE_IOERR_FSYNC | ffi::SQLITE_IOERR_DIR_FSYNC)

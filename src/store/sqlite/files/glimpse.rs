@@ -1,9 +1,9 @@
-//! Reads a store's records without leaving a trace, for a node that does not know yet whether the
-//! directory is its own.
+//! Reads a store's metadata records without side effects, so that a node can check that the data
+//! directory belongs to it before opening the store.
 //!
-//! Promises: no file is made, changed or deleted, not even SQLite's own files beside the database;
-//! a store that another process has open is refused, as when it is opened. If the records cannot be
-//! read, the later opening of the store reports why.
+//! Guarantees: no file is created, modified or deleted, including SQLite's WAL and shared-memory
+//! files. A store that another process has open is rejected. Other read errors are reported later,
+//! when the store is opened.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
@@ -18,13 +18,14 @@ use rusqlite::{Connection, ErrorCode, OpenFlags};
 use super::file;
 use crate::sqlite::OpenError;
 
-/// The characters of a path that may stand unescaped in a `file:` URI.
+/// The characters of a path that must be percent-encoded in a `file:` URI.
 const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'.').remove(b'-');
 
-/// The node's records, by name; none where there is no store, or none that can be read.
+/// Returns the node's metadata records by name. The map is empty if the store does not exist or is
+/// unreadable.
 ///
 /// # Errors
-/// When another process has it open.
+/// Fails if another process has the store open.
 pub fn records(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, OpenError> {
     let lock = File::open(dir.join("lock"));
     if let Ok(lock) = &lock
@@ -37,12 +38,14 @@ pub fn records(dir: &Path) -> Result<BTreeMap<String, Vec<u8>>, OpenError> {
         return Ok(BTreeMap::new());
     }
     let read = match read(dir, &path, true) {
-        // Another program is reading the file, perhaps `sqlite3`.
+        // Another process, such as `sqlite3`, is reading the file. Retry without the exclusive
+        // lock.
         Err(error) if is_busy(&error) => read(dir, &path, false),
         read => read,
     };
     match read {
-        // If this passed for a store without records, the node would begin anew.
+        // A locked store must not be reported as empty, or the node would start with a new
+        // identity.
         Err(error) if is_busy(&error) => Err(OpenError::sqlite(&path, error)),
         Err(error) => {
             tracing::debug!(path = %path.display(), %error, "its records cannot be read yet");
@@ -56,17 +59,19 @@ fn is_busy(error: &rusqlite::Error) -> bool {
     error.sqlite_error_code() == Some(ErrorCode::DatabaseBusy)
 }
 
-/// Reads the records, alone or beside other readers.
+/// Reads the `meta` table. With `exclusive`, locks the database exclusively if it has a WAL.
 fn read(dir: &Path, path: &Path, alone: bool) -> rusqlite::Result<BTreeMap<String, Vec<u8>>> {
     let has_log = fs::metadata(file::log_path(dir, 0)).is_ok_and(|log| log.len() > 0);
     let connection = if has_log {
         let flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
         let connection = Connection::open_with_flags(path, flags)?;
-        // The latest commits are in the log, which stays as it is.
+        // The latest commits are in the WAL. Disable the checkpoint on close, so that the files
+        // stay unmodified.
         connection.set_db_config(DbConfig::SQLITE_DBCONFIG_NO_CKPT_ON_CLOSE, true)?;
         connection.busy_timeout(if alone { Duration::ZERO } else { file::BUSY_TIMEOUT })?;
         if alone {
-            // In this mode SQLite keeps the index of the log in memory, and makes no file for it.
+            // In exclusive locking mode, SQLite keeps the WAL index in memory and creates no `-shm`
+            // file.
             connection.execute_batch("PRAGMA locking_mode = EXCLUSIVE")?;
         }
         connection

@@ -1,16 +1,15 @@
-//! Checks whether SQLite would take a write-ahead log for shorter than it is.
+//! Detects WAL corruption that would make SQLite silently discard committed transactions.
 //!
-//! SQLite takes the first frame with a wrong checksum for the end of the log. In this way it
-//! forgives a commit that a power cut interrupted. But answered commits lie in the log, too, until
-//! they are moved into the database, and a flipped bit in the middle makes SQLite silently forget
-//! all commits that follow.
+//! SQLite treats the first frame with a bad checksum as the end of the WAL, which tolerates a
+//! commit torn by power loss. But acknowledged commits also stay in the WAL until the next
+//! checkpoint, so a flipped bit in the middle drops all later commits.
 //!
-//! Promises: this module finds a log that lost its header, and one that goes on after the end of a
-//! transaction in which a frame is wrong. The latter cannot come from a power cut, as long as each
-//! commit is synced before the next begins. Damage in the last transaction, or in the salt of the
-//! frame before it, looks like a power cut during that transaction: that is not found.
+//! Guarantees: detects a corrupt header, and valid frames that follow a transaction with a corrupt
+//! frame. Power loss cannot cause the latter as long as each commit is fsynced before the next
+//! begins. Corruption in the last transaction, or in the salt of the frame before it, is
+//! indistinguishable from a torn write and is not detected.
 //!
-//! The layout is that of <https://www.sqlite.org/fileformat2.html#walformat>.
+//! File format: <https://www.sqlite.org/fileformat2.html#walformat>.
 
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -18,18 +17,18 @@ use std::path::Path;
 
 const HEADER_BYTES: usize = 32;
 const FRAME_HEADER_BYTES: usize = 24;
-/// The last bit gives the byte order of the words in the checksums.
+/// Magic number of a WAL file. Its lowest bit selects the byte order used for checksums.
 const MAGIC: u32 = 0x377f_0682;
 const VERSION: u32 = 3_007_000;
 
-/// The two running sums of the log's checksum.
+/// The two 32-bit accumulators of the WAL's cumulative checksum.
 type Sums = (u32, u32);
 
 fn word(bytes: &[u8], at: usize) -> u32 {
     u32::from_be_bytes([bytes[at], bytes[at + 1], bytes[at + 2], bytes[at + 3]])
 }
 
-/// Continues a checksum over whole pairs of words.
+/// Extends a checksum over `bytes`, processed as pairs of 32-bit words.
 fn add(mut sums: Sums, bytes: &[u8], big_endian: bool) -> Sums {
     for pair in bytes.chunks_exact(8) {
         let (first, second) = (word(pair, 0), word(pair, 4));
@@ -45,7 +44,7 @@ fn sums_at(bytes: &[u8], at: usize) -> Sums {
     (word(bytes, at), word(bytes, at + 4))
 }
 
-/// Fills the buffer; false if less was left.
+/// Fills the buffer from `reader`. Returns false if the input ends first.
 fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
     match from.read_exact(buffer) {
         Ok(()) => Ok(true),
@@ -54,7 +53,8 @@ fn fill(from: &mut impl Read, buffer: &mut [u8]) -> io::Result<bool> {
     }
 }
 
-/// Describes the damage of a log, if there is any. The log must not be in use.
+/// Returns a description of the WAL's corruption, or `None` if it is intact or missing. The WAL
+/// must not be in use.
 pub fn damage(path: &Path) -> io::Result<Option<&'static str>> {
     match File::open(path) {
         Ok(log) => damage_in(BufReader::new(log)),
@@ -77,10 +77,9 @@ fn damage_in(mut log: impl Read) -> io::Result<Option<&'static str>> {
         return Ok(Some("its header is damaged"));
     }
     let mut frame = vec![0; FRAME_HEADER_BYTES + page_bytes];
-    // The checksum from which that of the next frame continues: the one that is written in the
-    // frame before.
+    // Each frame's checksum is seeded with the checksum stored in the previous frame.
     let mut before = sums_at(&header, 24);
-    // Set once a frame was wrong: whether its transaction has ended since.
+    // `None` until a corrupt frame is seen, then whether that frame's transaction has ended.
     let mut broken: Option<bool> = None;
     while fill(&mut log, &mut frame)? {
         let (head, page) = frame.split_at(FRAME_HEADER_BYTES);
@@ -110,8 +109,7 @@ mod tests {
     const PAGE_BYTES: usize = 4096;
     const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_BYTES;
 
-    /// A log that SQLite wrote, and for each frame how many rows there would be if it were the
-    /// last.
+    /// Returns a WAL written by SQLite: four transactions followed by stale frames.
     fn written() -> (tempfile::TempDir, Vec<u8>) {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("a.db");
@@ -122,7 +120,7 @@ mod tests {
                  PRAGMA wal_autocheckpoint = 0; CREATE TABLE t(a);",
             )
             .expect("makes");
-        // An earlier round of the log, so that old frames follow the new ones.
+        // Fill and restart the WAL first, so that stale frames follow the current ones.
         let insert = |count| {
             for _ in 0..count {
                 connection.execute("INSERT INTO t VALUES(zeroblob(5000))", []).expect("inserts");
@@ -141,7 +139,7 @@ mod tests {
         damage_in(log).expect("reads")
     }
 
-    /// Where the frames of the present round end.
+    /// Counts the frames written since the last WAL restart, identified by their salt.
     fn ours(log: &[u8]) -> usize {
         let frames = log[HEADER_BYTES..].chunks_exact(FRAME_BYTES);
         frames.take_while(|frame| frame[8..16] == log[16..24]).count()
@@ -173,9 +171,9 @@ mod tests {
             assert_eq!(flipped(at), Some("its header is damaged"), "byte {at}");
         }
         for frame in 0..ours(&log) {
-            // Page number, salts, checksums, page.
+            // These offsets hit the frame's page number, salts, checksums and page data.
             for at in [3, 9, 14, 17, 22, 24, 3000] {
-                // A frame with a wrong salt does not count as the end of its transaction.
+                // A frame with a corrupt salt is not recognized as a commit frame.
                 let found = frame < commits[2] + usize::from(!(8..16).contains(&at));
                 let at = HEADER_BYTES + frame * FRAME_BYTES + at;
                 assert_eq!(flipped(at).is_some(), found, "frame {frame}, byte {at}");

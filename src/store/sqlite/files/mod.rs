@@ -1,10 +1,13 @@
-//! The files of a store. [`file`] says what one holds and how it is opened, and [`vfs`] has the
-//! layers between SQLite and the system. [`open`] finds out how many files make the store and
-//! whether they are all there. [`repair`] and [`log`] deal with damaged files, [`cached`] with what
-//! an earlier process left unsynced, and [`suspicion`] notes while the store runs that a file may
-//! be damaged. [`glimpse`] reads a store without a trace, and [`aside`] sets a whole store aside.
-//! [`unrecorded`] notes that a full disk kept the node's records old.
-//! After a start [`warm`] has the system read the files ahead.
+//! Management of the store's database files.
+//!
+//! - [`file`]: schema and connection settings. [`vfs`]: SQLite VFS shims.
+//! - [`open`]: startup validation and clean shutdown. [`prefetch`]: read-ahead after startup.
+//! - [`repair`] and [`wal`]: handling of corrupt files at startup. [`corruption`]: tracking of
+//!   corruption found at runtime.
+//! - [`page_cache`]: eviction of cached pages that a previous process failed to persist.
+//! - [`peek`]: reading metadata without side effects. [`archive`]: moving a store into a
+//!   subdirectory.
+//! - [`disk_full_marker`]: recording that a full disk left the node's metadata stale.
 
 pub mod aside;
 pub mod cached;

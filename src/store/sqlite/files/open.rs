@@ -1,10 +1,13 @@
-//! Opens a store, and closes it in order.
+//! Store startup and clean shutdown.
 //!
-//! Promises: one process at a time opens a directory; missing, foreign or newer files are refused
-//! by name, and never replaced by new ones; only a file that is damaged beyond repair is replaced
-//! (repair.rs), and the store then says so and has a fresh incarnation; a store whose making was
-//! interrupted is made again; the mark of a clean end is durable before the first change and after
-//! the last.
+//! Guarantees:
+//! - Only one process opens a data directory at a time.
+//! - A file that is missing, belongs to another store or has a newer schema causes an error that
+//!   names it.
+//! - Only an unrecoverably corrupt file is replaced. The store then reports the loss and gets a new
+//!   incarnation.
+//! - Interrupted store creation is completed at the next startup.
+//! - The clean-shutdown flag is durably cleared before the first write and set after the last.
 
 use std::fs::{File, TryLockError};
 use std::io;
@@ -20,65 +23,66 @@ use crate::held::sync_folder;
 use crate::protocol::effect::StoreError;
 use crate::sqlite::unfiled::{self, Bounds, Loaded};
 
-/// How many files a store may have: each costs a thread and, with every reader, a page cache.
+/// Maximum number of database files. Each costs a writer thread and one page cache per reader.
 pub const MAX_FILES: u32 = 64;
 
-/// How many files a new store gets at most by default; with more files, writers wait mainly for
-/// syncs to the same disk.
+/// Upper bound on the default number of database files. Beyond it, writers mostly contend for
+/// fsyncs on the same disk.
 const MAX_DEFAULT_FILES: usize = 8;
 
-/// How many changes may wait for one file before further ones are refused: a few batches, so that
-/// the last one waits for a few syncs.
+/// Capacity of each file's write queue; further writes are rejected. It holds a few batches, which
+/// limits queueing delay to a few fsyncs.
 pub const MAX_QUEUED_CHANGES: usize = 4096;
 
-/// How many bytes of changes may wait for one file.
+/// Capacity of each file's write queue in bytes.
 pub const MAX_QUEUED_CHANGE_BYTES: usize = 64 * 1024 * 1024;
 
-/// How many reads may wait: at some microseconds each, far less than a timeout.
+/// Capacity of the read queue. At a few microseconds per read, a full queue drains well within a
+/// request timeout.
 pub const MAX_QUEUED_READS: usize = 16 * 1024;
 
-/// What a commit survives once it is answered.
+/// The failures that an acknowledged commit survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum Durability {
-    /// Loss of power: the store syncs every commit to the disk.
+    /// Commits survive power loss: each is fsynced before it is acknowledged.
     #[default]
     Commit,
-    /// The end of the process: the operating system has the commit and writes it out in its own
-    /// time.
+    /// Commits survive a process crash only: the OS writes them to disk asynchronously.
     Os,
 }
 
-/// Called with the reason when a file takes no more changes; see writer.rs.
+/// Callback invoked with the error when a commit failure makes a database file reject all further
+/// writes.
 pub type OnFailedCommit = Arc<dyn Fn(&StoreError) + Send + Sync>;
 
-/// How to open a store.
+/// Options for opening a SQLite store.
 #[derive(Clone)]
 pub struct Options {
-    /// The directory that holds the files; made if it does not exist.
+    /// Directory of the database files. Created if it does not exist.
     pub data_dir: PathBuf,
-    /// How many files a new store has, `1..=MAX_FILES`; by default one for every two cores, at most
-    /// eight. A store keeps this number for life.
+    /// Number of database files in a new store, `1..=MAX_FILES`. Defaults to one per two cores, at
+    /// most eight. Cannot be changed after creation.
     pub files: Option<u32>,
     pub durability: Durability,
-    /// A freshly drawn random number: the incarnation if the store is new or needs another one.
+    /// A new random number, used as the incarnation if the store is new or may have lost data.
     pub fresh_incarnation: u64,
-    /// Per file.
+    /// Maximum number of queued writes per database file.
     pub max_queued_changes: usize,
-    /// Per file.
+    /// Maximum total size of the queued writes per database file.
     pub max_queued_change_bytes: usize,
     pub max_queued_reads: usize,
-    /// Per file: how many rows the index may lack, see unfiled.rs.
+    /// Maximum number of rows per database file that are not yet in the on-disk key index.
     pub max_unfiled_rows: usize,
-    /// Changes that would make a file larger are answered
+    /// Size limit of each database file. Writes that would exceed it fail with
     /// [`StoreError::Full`].
     pub max_file_bytes: Option<u64>,
-    /// Called on a thread of the store when a sync failed, before any client is answered. A server
-    /// whose supervisor is to start it again ends the process here.
+    /// Called on a store thread when an fsync fails, before any client gets a response. A server
+    /// can exit here to be restarted by its supervisor.
     pub on_failed_commit: Option<OnFailedCommit>,
 }
 
 impl Options {
-    /// The usual options.
+    /// Returns the default options for the given data directory.
     pub fn new(data_dir: impl Into<PathBuf>, fresh_incarnation: u64) -> Self {
         Options {
             data_dir: data_dir.into(),
@@ -95,7 +99,7 @@ impl Options {
     }
 }
 
-/// Why a store was not opened.
+/// An error that prevents the store from opening.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
     #[error("cannot use {path}: {source}; see to the disk and its permissions, then start again")]
@@ -121,7 +125,7 @@ pub enum OpenError {
     FileCount(u32),
 }
 
-/// What to do about an error that came from the disk and not from the data.
+/// Returns the remedy to append to a disk or permission error, or an empty string for other errors.
 fn advice(error: &rusqlite::Error) -> &'static str {
     match error.sqlite_error_code() {
         Some(ErrorCode::DiskFull) => "; nothing was changed: make room, then start again",
@@ -148,19 +152,19 @@ impl OpenError {
     }
 }
 
-/// The values of `store.state` in file 0.
+/// Lifecycle states of the store, persisted as the `state` property of file 0.
 mod state {
-    /// The files are still being made: the store has never held an item.
+    /// The database files are still being created, so the store has never held an item.
     pub const MAKING: u64 = 0;
-    /// Closed in order.
+    /// The store was shut down cleanly.
     pub const CLEAN: u64 = 1;
-    /// Open; every commit is synced.
+    /// The store is open and fsyncs every commit.
     pub const OPEN_COMMIT: u64 = 2;
-    /// Open; a power cut may lose commits.
+    /// The store is open and does not fsync commits, so power loss may lose some.
     pub const OPEN_OS: u64 = 3;
 }
 
-/// Makes the directory if need be, and locks it.
+/// Locks the data directory, creating it if necessary.
 pub fn lock(dir: &Path) -> Result<File, OpenError> {
     let failed = |source| OpenError::io(dir, source);
     let made = !dir.exists();
@@ -172,26 +176,25 @@ pub fn lock(dir: &Path) -> Result<File, OpenError> {
         Err(TryLockError::WouldBlock) => return Err(OpenError::InUse { path: dir.into() }),
         Err(TryLockError::Error(source)) => return Err(OpenError::io(&path, source)),
     }
-    // If a power cut lost the directory's entry, the store would be lost, too. SQLite syncs the
-    // entries inside the directory.
+    // Fsync the parent, or power loss could drop the new directory and the store with it. SQLite
+    // fsyncs the data directory itself.
     if made && let Some(parent) = dir.canonicalize().map_err(failed)?.parent() {
         sync_folder(parent).map_err(|source| OpenError::io(parent, source))?;
     }
     Ok(lock)
 }
 
-/// All files, ready to serve.
+/// The store's database files, opened and validated.
 pub struct Opened {
     pub files: Vec<(Database, Loaded)>,
-    /// Whether the store has lost items that it once held, which the peers must send again.
+    /// Whether the store has lost items and must be rebuilt from peers.
     pub replaced: bool,
 }
 
-/// Opens every file. Files that are damaged beyond repair are replaced by empty ones, see
-/// repair.rs.
+/// Opens all database files, replacing unrecoverably corrupt ones with empty files.
 ///
-/// Making a store begins and ends with file 0. So an interrupted making is recognized, and the
-/// store is made again: it has held no item yet.
+/// Store creation starts and ends with a write to file 0, so an interrupted creation is detected.
+/// Repeating it is safe because the store has no items yet.
 pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
     let dir = &options.data_dir;
     let by_name = repair::files_by_name(dir);
@@ -199,7 +202,7 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
     for file in 0..by_name.unwrap_or(0) {
         found.push(repair::examine(options, file)?);
     }
-    // A store whose only file is empty was interrupted at the very start of its making.
+    // A single empty file means that store creation was interrupted at the very start.
     if matches!(found[..], [] | [Found::Empty]) {
         make_first(options)?;
         found = vec![repair::examine(options, 0)?];
@@ -221,7 +224,7 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
             ("state", state::OPEN_COMMIT),
             ("replaced", 1),
         ];
-        // Only file 0 has the numbers of the store as a whole.
+        // Store-wide properties are stored only in file 0.
         let numbers = if file == 0 { &numbers } else { &numbers[..3] };
         let (connection, loaded) = match found {
             Found::Sound { connection, loaded, .. } => (connection, *loaded),
@@ -231,7 +234,8 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
                 (connection, Loaded::nothing(bounds))
             }
         };
-        // Earlier releases wrote this number into file 0 alone, so that it was lost with that file.
+        // Backfill the file count. Earlier releases stored it only in file 0, so it was lost with
+        // that file.
         let sqlite = |source| OpenError::sqlite(&file::path(dir, file), source);
         if file::number(&connection, "files").map_err(sqlite)?.is_none() {
             file::set_number(&connection, "files", u64::from(plan.files)).map_err(sqlite)?;
@@ -245,8 +249,8 @@ pub fn open_files(options: &Options) -> Result<Opened, OpenError> {
     Ok(Opened { files, replaced })
 }
 
-/// Whether a file has lost commits that it had promised to keep, and which files must be replaced,
-/// with the reasons.
+/// Returns whether any file lost commits that were acknowledged as durable, and the files to
+/// replace, each with a reason.
 fn losses(
     dir: &Path,
     plan: &StoreFiles,
@@ -257,7 +261,8 @@ fn losses(
     for (found, file) in found.iter().zip(0u32..) {
         let damage = match found {
             Found::Sound { lost, .. } => {
-                // Under a durability that may lose commits anyway, the peers restore what was lost.
+                // Without fsync, lost commits are expected, and anti-entropy restores them from
+                // peers.
                 forgot |= *lost && plan.state != state::OPEN_OS;
                 continue;
             }
@@ -277,15 +282,15 @@ fn losses(
     Ok((forgot, replace))
 }
 
-/// What the files say about the store.
+/// The store's id, file count and lifecycle state, as recorded in its database files.
 struct StoreFiles {
     store: u64,
     files: u32,
-    /// The state in file 0.
+    /// The lifecycle state recorded in file 0.
     state: u64,
 }
 
-/// Makes file 0, and with it the store.
+/// Starts creating a new store by creating database file 0.
 fn make_first(options: &Options) -> Result<(), OpenError> {
     let files = options.files.unwrap_or_else(default_files);
     if !(1..=MAX_FILES).contains(&files) {
@@ -314,9 +319,8 @@ fn make(
     Ok(connection)
 }
 
-/// Finds out which files the store has: from file 0, or from another file if file 0 is lost. The
-/// last resort are the files' names, since an earlier release made stores whose other files do not
-/// have the number.
+/// Reads the manifest from file 0, or from another intact file if file 0 is lost. Falls back to the
+/// file names for the file count, which earlier releases stored only in file 0.
 fn plan(options: &Options, found: &[Found]) -> Result<StoreFiles, OpenError> {
     let dir = &options.data_dir;
     let mut sound = found.iter().zip(0u32..);
@@ -353,7 +357,8 @@ fn plan(options: &Options, found: &[Found]) -> Result<StoreFiles, OpenError> {
     Ok(StoreFiles { store, files, state })
 }
 
-/// Checks that every sound file belongs to this store and has the name that its number asks for.
+/// Checks that every intact file has this store's id, and that its recorded index matches its file
+/// name.
 fn check_names(dir: &Path, plan: &StoreFiles, found: &[Found]) -> Result<(), OpenError> {
     for (found, file) in found.iter().zip(0u32..) {
         let Some(connection) = found.connection() else {
@@ -373,7 +378,7 @@ fn check_names(dir: &Path, plan: &StoreFiles, found: &[Found]) -> Result<(), Ope
     Ok(())
 }
 
-/// Takes a fresh incarnation, and then sets the damaged files aside.
+/// Persists a new incarnation, then quarantines the corrupt files.
 fn replace_files(
     options: &Options,
     found: &mut [Found],
@@ -399,21 +404,22 @@ fn replace_files(
     Ok(())
 }
 
-/// One file for every two cores: the other core serves requests.
+/// Returns one database file per two cores, which leaves half of the cores for serving requests.
 fn default_files() -> u32 {
     let cores = thread::available_parallelism().map_or(1, usize::from);
     (cores / 2).clamp(1, MAX_DEFAULT_FILES) as u32
 }
 
-/// The number that file 0 gets once the peers have sent the missing items again.
+/// The property name and value written to file 0 once the store has been rebuilt from peers.
 pub const REFILLED: (&str, u64) = ("replaced", 0);
 
-/// Notes durably that the store is open, and under which durability. Returns its incarnation.
+/// Durably records that the store is open and in which durability mode. Returns the store's
+/// incarnation.
 pub fn wake(first: &Connection, options: &Options) -> rusqlite::Result<u64> {
     let transaction = first.unchecked_transaction()?;
     let recorded = file::number(first, "incarnation")?;
-    // Commits may have been lost if the last run did not sync them and did not end in order. The
-    // durability of this run does not matter.
+    // Commits may be lost if the previous run did not fsync and did not shut down cleanly. The
+    // current durability setting is irrelevant.
     let forgetful = file::number(first, "state")? == Some(state::OPEN_OS);
     let incarnation = match recorded {
         Some(incarnation) if !forgetful => incarnation,
@@ -429,8 +435,8 @@ pub fn wake(first: &Connection, options: &Options) -> rusqlite::Result<u64> {
     Ok(incarnation)
 }
 
-/// Empties the logs of all files, and then marks the end as clean: everything that the mark vouches
-/// for is synced first.
+/// Checkpoints and truncates every WAL, then sets the clean-shutdown flag, so that all data is
+/// durable before the flag is.
 pub fn rest(connections: &[Database]) -> rusqlite::Result<()> {
     for connection in connections {
         file::checkpoint(connection, true)?;

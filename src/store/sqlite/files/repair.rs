@@ -1,17 +1,20 @@
-//! Replaces a file that is damaged beyond repair: the file is set aside, and an empty one takes its
-//! place, which the peers fill.
+//! Replaces unrecoverably corrupt database files at startup. The corrupt file is quarantined
+//! (renamed), and its empty replacement is rebuilt from peers.
 //!
-//! Promises: only damage sets a file aside, and nothing is deleted; a disk that fails, is full, or
-//! may not be used ends the opening with an error. The store has a fresh incarnation, durably,
-//! before any file is set aside, so that a forgotten dot is not minted again. A process that ends
-//! halfway continues at the next start. The store counts as incomplete until
-//! `SqliteStore::refilled` is called.
+//! Guarantees: only corruption leads to quarantine, and nothing is deleted. I/O errors, a full disk
+//! and permission errors abort startup instead. A new incarnation is persisted before any file is
+//! quarantined, so that lost dots are never reused. An interrupted replacement resumes at the next
+//! startup. The store is incomplete until `SqliteStore::mark_rebuilt` is called.
 //!
-//! A file is set aside when it is not empty and no database, or SQLite finds it corrupt as it is
-//! opened; when its last rows name no items; when it is empty although it held items; or when it
-//! was marked (suspicion.rs), or its log had lost commits (log.rs), and an integrity check finds it
-//! damaged. A missing file was perhaps on a disk that is not mounted: that ends the opening, unless
-//! the file's mark is there.
+//! A file is quarantined if:
+//! - SQLite reports on open that it is corrupt or not a database;
+//! - its unindexed rows have invalid keys;
+//! - it is empty although it held items; or
+//! - it fails the integrity check, which runs if the file is marked as suspect or its WAL lost
+//!   commits.
+//!
+//! A missing file may be on an unmounted disk, so it aborts startup unless its suspect marker
+//! exists.
 
 use std::fs::{self, File};
 use std::io;
@@ -27,25 +30,25 @@ use crate::held::sync_folder;
 use crate::sqlite::unfiled::{self, Bounds, FILED_BELOW, Loaded};
 use crate::sqlite::{MAX_FILES, OpenError, Options};
 
-/// The state in which a file of the store was found.
+/// The condition of a database file at startup.
 pub enum Found {
-    /// The file does not exist.
+    /// The database file does not exist.
     Missing,
-    /// The file is empty.
+    /// The database file has zero length or no tables.
     Empty,
-    /// The file can be used. `lost` when its log had lost commits.
+    /// The database file is usable. `lost_commits` is set if WAL corruption dropped commits.
     Sound {
         connection: Database,
         lost: bool,
-        /// The rows that its index lacks.
+        /// The rows that are not in the on-disk key index yet.
         loaded: Box<Loaded>,
     },
-    /// The file is damaged beyond repair, with the reason.
+    /// The database file is unrecoverably corrupt, for the given reason.
     Damaged(String),
 }
 
 impl Found {
-    /// The connection to a sound file.
+    /// Returns the connection, or `None` unless the file is intact.
     pub fn connection(&self) -> Option<&Connection> {
         match self {
             Found::Sound { connection, .. } => Some(connection),
@@ -54,7 +57,7 @@ impl Found {
     }
 }
 
-/// A database with its log and the index of that log, the database first.
+/// Returns the paths of a database, its WAL and its WAL index, in that order.
 fn parts(path: &Path) -> [PathBuf; 3] {
     ["", "-wal", "-shm"].map(|suffix| with_suffix(path, suffix))
 }
@@ -69,7 +72,8 @@ fn with_suffix(path: &Path, suffix: &str) -> PathBuf {
     name.into()
 }
 
-/// Examines a file, and checks its integrity if there is reason to.
+/// Opens a database file and returns its status. Runs an integrity check if the file is marked as
+/// suspect or its WAL is corrupt.
 pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
     let dir = &options.data_dir;
     let path = file::path(dir, file);
@@ -81,8 +85,8 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
         Err(error) => return Err(io_error(error)),
     }
     let log = with_suffix(&path, "-wal");
-    // A store that was closed in order has an empty log. Pages that a database file may lack are in
-    // its log, and are moved from there again.
+    // A non-empty WAL means an unclean shutdown, so cached pages may not be on disk. Any pages
+    // missing from the database file are still in the WAL and will be checkpointed again.
     if fs::metadata(&log).is_ok_and(|log| log.len() > 0) {
         for part in [&path, &log] {
             cached::forget(part).map_err(|source| OpenError::io(part, source))?;
@@ -90,7 +94,8 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
     }
     let log_damage = log::damage(&log).map_err(io_error)?;
     if let Some(damage) = log_damage {
-        // SQLite uses the sound part of the log and then begins it anew.
+        // Keep a copy, because SQLite replays the valid prefix of the WAL and then overwrites the
+        // file.
         let aside = with_suffix(&log, &aside_suffix(options.fresh_incarnation));
         fs::copy(&log, &aside).map_err(io_error)?;
         tracing::error!(
@@ -130,7 +135,8 @@ pub fn examine(options: &Options, file: u32) -> Result<Found, OpenError> {
     }
 }
 
-/// The first fault in the pages or tables, or between the index and the rows.
+/// Runs SQLite's integrity check and compares the key index with the rows. Returns the first
+/// problem, or `None` if there is none.
 fn check(connection: &Connection) -> rusqlite::Result<Option<String>> {
     let first =
         connection.query_row("PRAGMA integrity_check(1)", [], |row| row.get::<_, String>(0))?;
@@ -156,7 +162,8 @@ fn check(connection: &Connection) -> rusqlite::Result<Option<String>> {
     Ok(is_lacking.then(|| "a row is missing from the index".into()))
 }
 
-/// How many files the store has by their names, where file 0 cannot tell.
+/// Infers the number of database files from the file and marker names in `dir`. Returns `None` if
+/// there are none.
 pub fn files_by_name(dir: &Path) -> Option<u32> {
     let files = (0..MAX_FILES).rev();
     let mut there = files
@@ -164,13 +171,13 @@ pub fn files_by_name(dir: &Path) -> Option<u32> {
     there.next().map(|last| last + 1)
 }
 
-/// Marks a file, durably, to be checked at the next start.
+/// Durably marks a database file for an integrity check at the next startup.
 pub fn mark(dir: &Path, file: u32) -> io::Result<()> {
     File::create(file::mark_path(dir, file))?.sync_all()?;
     sync_folder(dir)
 }
 
-/// Removes the marks of files that are sound, or were replaced.
+/// Removes all suspect markers. Called once every file has been verified or replaced.
 pub fn unmark(dir: &Path, files: u32) -> Result<(), OpenError> {
     for file in 0..files {
         let mark = file::mark_path(dir, file);
@@ -183,12 +190,13 @@ pub fn unmark(dir: &Path, files: u32) -> Result<(), OpenError> {
     sync_folder(dir).map_err(|error| OpenError::io(dir, error))
 }
 
-/// Moves the rest of a file out of the way. The file is marked by then, so that an opening that is
-/// interrupted here is recognized.
+/// Renames a corrupt database and its WAL files. The file must already be marked as suspect, so
+/// that the next startup can resume after a crash here.
 pub fn set_aside(dir: &Path, file: u32, incarnation: u64, damage: &str) -> Result<(), OpenError> {
     let path = file::path(dir, file);
     let aside = with_suffix(&path, &aside_suffix(incarnation));
-    // The database goes first: what is left without it is recognized as a remnant.
+    // Rename the database first: WAL and shared-memory files without it are recognized as
+    // leftovers.
     for (from, to) in parts(&path).iter().zip(parts(&aside)) {
         match fs::rename(from, to) {
             Ok(()) => {}

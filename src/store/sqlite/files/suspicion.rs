@@ -1,9 +1,10 @@
-//! Notes damage while the store runs: the store logs it once, and leaves a mark for the next start.
+//! Tracks corruption detected at runtime.
 //!
-//! A row with a wrong checksum is mended with a peer's replica (`Mutation::Mend`). Damage to
-//! SQLite's own pages cannot be mended row by row: the store marks the file by an empty file beside
-//! it, `items-NN.suspect`, and checks it when it is opened next (open.rs). Promises: a file is
-//! marked before the damage is reported to any caller, and marked only once.
+//! A row with a bad checksum is logged once and repaired from another replica. Corrupt SQLite pages
+//! cannot be repaired row by row, so the store creates the empty marker file `items-NN.suspect`,
+//! which triggers an integrity check at the next startup.
+//!
+//! Guarantees: a file is marked only once, before its corruption is reported to any caller.
 
 use std::collections::BTreeSet;
 use std::fmt::Display;
@@ -19,20 +20,20 @@ use crate::protocol::id::{ItemKey, Partition};
 use crate::row::Damage;
 use crate::sqlite::Shared;
 
-/// How many damaged rows are remembered, so that each is logged once. Further ones are logged each
-/// time.
+/// Maximum number of corrupt rows tracked to suppress duplicate log lines. Further rows are logged
+/// on every access.
 const MAX_REMEMBERED: usize = 1024;
 
-/// The known damage.
+/// The database files and rows found corrupt since the store was opened.
 pub struct Suspicion {
     data_dir: PathBuf,
-    /// By file.
+    /// Per database file: whether it has been marked for an integrity check.
     marked: Vec<AtomicBool>,
     rows: Mutex<BTreeSet<(Partition, ItemKey)>>,
 }
 
 impl Suspicion {
-    /// Begins without known damage, for this many files.
+    /// Creates an empty tracker for `file_count` database files.
     pub fn new(data_dir: &Path, files: usize) -> Self {
         Suspicion {
             data_dir: data_dir.to_owned(),
@@ -45,7 +46,7 @@ impl Suspicion {
         self.rows.lock().expect("no code panics under this lock")
     }
 
-    /// Whether this row was not reported before, as far as the store remembers.
+    /// Tracks an unreadable row if capacity allows. Returns false if the row was already tracked.
     fn meets_first(&self, partition: Partition, key: &ItemKey) -> bool {
         let mut rows = self.rows();
         if rows.len() < MAX_REMEMBERED {
@@ -56,7 +57,7 @@ impl Suspicion {
     }
 }
 
-/// Whether the error says that the file itself is damaged, and not only that it could not be read.
+/// Returns whether the SQLite error indicates a corrupt file, as opposed to an I/O failure.
 pub fn is_damage(error: &rusqlite::Error) -> bool {
     matches!(error.sqlite_error_code(), Some(ErrorCode::DatabaseCorrupt | ErrorCode::NotADatabase))
 }
@@ -66,7 +67,8 @@ impl Shared {
         self.suspicion.marked.len()
     }
 
-    /// Notes a row whose bytes this release cannot read: it is damaged, or from a newer release.
+    /// Records a row that failed to decode, because it is corrupt or was written by a newer
+    /// release.
     pub fn note_unreadable(&self, partition: Partition, key: &ItemKey, damage: &Damage) {
         if !damage.is_newer() {
             self.note_damage(partition, key, damage);
@@ -75,7 +77,7 @@ impl Shared {
         }
     }
 
-    /// Counts a damaged row, and logs it the first time.
+    /// Counts a corrupt row, invalidates its cached state hash, and logs it on first detection.
     pub fn note_damage(&self, partition: Partition, key: &ItemKey, damage: &dyn Display) {
         self.count_damage();
         self.states.set(partition, key, None);
@@ -84,28 +86,29 @@ impl Shared {
         }
     }
 
-    /// Notes that a row is sound, whatever it was before.
+    /// Records that a row is intact, and logs the repair if it was known to be corrupt.
     pub fn note_mended(&self, partition: Partition, key: &ItemKey) {
         if self.suspicion.rows().remove(&(partition, key.clone())) {
             tracing::info!(partition = partition.0, ?key, "a damaged row is mended");
         }
     }
 
-    /// Translates an error of SQLite for the store's callers. Marks the file if the error says that
-    /// it is damaged.
+    /// Converts a SQLite error to a [`StoreError`], and marks the file as suspect if the error
+    /// indicates corruption.
     pub fn meaning(&self, file: u32, error: &rusqlite::Error) -> StoreError {
         self.suspect(file, error);
         file::meaning(error)
     }
 
-    /// Marks the file if the error says that it is damaged.
+    /// Marks the database file for an integrity check if the error indicates corruption.
     pub fn suspect(&self, file: u32, error: &rusqlite::Error) {
         if is_damage(error) {
             self.suspect_text(file, &error.to_string());
         }
     }
 
-    /// Marks the file as damaged, and logs this text.
+    /// Marks the database file for an integrity check at the next startup and logs `reason`, once
+    /// per file.
     pub fn suspect_text(&self, file: u32, text: &str) {
         let suspicion = &self.suspicion;
         if suspicion.marked[file as usize].swap(true, Ordering::SeqCst) {

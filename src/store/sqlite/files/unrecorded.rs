@@ -1,8 +1,9 @@
-//! Notes that the disk was too full for the node's own records.
+//! Records that the node's metadata could not be written because the disk was full.
 //!
-//! Such a directory lacks the last deeds of its node, as an older copy of it would. But it has lost
-//! nothing that it acknowledged, and must keep its place in strict groups: disks often fill together.
-//! The note is an empty file, for which a full disk mostly has room.
+//! Stale metadata makes the data directory look as if it had been restored from a backup. But it
+//! has lost no acknowledged write and must keep its Raft group memberships, because several nodes'
+//! disks often fill up together. The marker is an empty file, which can usually be created even on
+//! a full disk.
 
 use std::fs;
 use std::path::Path;
@@ -13,17 +14,20 @@ use crate::protocol::membership::lease::LEASE_RECORD;
 
 const MARK: &str = "was-full";
 
-/// Whether a record of the node in this directory found no room since its last lease was stored.
+/// Returns whether a metadata write has failed on a full disk since the node's lease was last
+/// stored.
 pub fn lacks_records(dir: &Path) -> bool {
     dir.join(MARK).exists()
 }
 
-/// Has what becomes of a record noted before `done` is told. Only the lease takes the note away: it is
-/// what others compare, and it stays behind for a moment after there is room again.
+/// Wraps the callback of a metadata write, so that the disk-full marker is updated first. Only a
+/// successful lease write removes the marker, because peers check the lease, which stays stale
+/// briefly after space is freed.
 pub fn noting(dir: &Path, name: &str, done: Done) -> Done {
     let (mark, is_lease) = (dir.join(MARK), name == LEASE_RECORD);
     Box::new(move |reply: Stored| {
-        // Without the mark the node is taken for an older copy, which is safe.
+        // Ignoring errors is safe: without the marker, the node is treated as restored from a
+        // backup.
         let _unnoted = match &reply {
             Ok(_) if is_lease => fs::remove_file(mark),
             Err(StoreError::Full) => fs::write(mark, ""),

@@ -1,8 +1,7 @@
-//! Layers between SQLite and its files ("VFS"). Each layer does all that SQLite's usual one does,
-//! by calling it, and changes one thing.
+//! SQLite VFS shims. Each shim delegates to the default VFS and overrides a few file operations.
 //!
-//! Promises: if SQLite's usual layer is not as expected, a layer is not registered, and its
-//! connections use the usual one. A layer only affects the kind of file that it is for.
+//! Guarantees: if the default VFS lacks required methods, connections use it without the shim. A
+//! shim affects only one file type (main database or WAL).
 
 #![allow(unsafe_code)]
 
@@ -15,7 +14,7 @@ use std::sync::OnceLock;
 
 use rusqlite::{Connection, OpenFlags, ffi};
 
-/// The function that opens a file.
+/// Signature of the VFS method `xOpen`.
 pub type OpenFile = unsafe extern "C" fn(
     *mut ffi::sqlite3_vfs,
     ffi::sqlite3_filename,
@@ -24,42 +23,43 @@ pub type OpenFile = unsafe extern "C" fn(
     *mut c_int,
 ) -> c_int;
 
-/// The functions for an open file: those of the usual layer, and those of this one.
+/// The I/O method tables of the default VFS and of the shim.
 struct Methods {
     usual: &'static ffi::sqlite3_io_methods,
     ours: ffi::sqlite3_io_methods,
 }
 
-/// A layer. Each is a static, since SQLite keeps the pointer forever.
+/// A shim over SQLite's default VFS. Must be a static, because SQLite keeps pointers to it
+/// indefinitely.
 pub struct Layer {
-    /// The name under which SQLite knows the layer.
+    /// The VFS name registered with SQLite.
     name: &'static CStr,
-    /// The kind of file that it is for: one of `SQLITE_OPEN_…_DB` or `SQLITE_OPEN_WAL`.
+    /// The file type that the shim intercepts: one of `SQLITE_OPEN_…_DB` or `SQLITE_OPEN_WAL`.
     kind: c_int,
-    /// Opens a file; it calls [`Layer::open`] in the end.
+    /// The shim's `xOpen` callback, which must delegate to [`VfsShim::open`].
     open: OpenFile,
-    /// Replaces some of the usual methods by the layer's own. All usual methods are present except
-    /// those for shared memory.
+    /// Installs the shim's overrides in a copy of the default I/O method table. All default methods
+    /// are present, except possibly those for shared memory.
     replace: fn(&mut ffi::sqlite3_io_methods),
     usual: OnceLock<Option<Usual>>,
     methods: OnceLock<Option<Methods>>,
 }
 
-/// SQLite's usual layer.
+/// The parts of SQLite's default VFS that a shim needs to open files.
 struct Usual {
     open: OpenFile,
-    /// The size of its description of an open file.
+    /// Size of the default VFS's `sqlite3_file` struct, rounded up for alignment.
     file_bytes: usize,
 }
 
-/// The layer's own data, which lie behind the usual layer's description of an open file.
+/// Pointer to the shim's per-file state, stored after the default VFS's `sqlite3_file` struct.
 #[repr(C)]
 struct Tail<T> {
     own: *mut T,
 }
 
 impl Layer {
-    /// A layer that is not registered yet.
+    /// Creates a shim, which is registered with SQLite on first use.
     const fn new(
         name: &'static CStr,
         kind: c_int,
@@ -69,7 +69,7 @@ impl Layer {
         Layer { name, kind, open, replace, usual: OnceLock::new(), methods: OnceLock::new() }
     }
 
-    /// Opens a connection that uses this layer, or the usual one where this one is not available.
+    /// Opens a connection through this shim, or through the default VFS if registration failed.
     pub fn connect(&self, path: &Path, flags: OpenFlags) -> rusqlite::Result<Connection> {
         if self.usual.get_or_init(|| self.register()).is_some() {
             Connection::open_with_flags_and_vfs(path, flags, self.name)
@@ -79,8 +79,8 @@ impl Layer {
     }
 
     fn register(&self) -> Option<Usual> {
-        // SAFETY: SQLite never removes its default layer, and copying its description is the way to
-        // build one layer upon another. Ours lives forever, as SQLite demands.
+        // SAFETY: SQLite never unregisters its default VFS, and copying its struct is the standard
+        // way to build a shim. The copy is leaked, so it lives as long as SQLite requires.
         unsafe {
             if ffi::sqlite3_initialize() != ffi::SQLITE_OK {
                 return None;
@@ -108,13 +108,14 @@ impl Layer {
         usual.expect("SQLite knows the layer from there")
     }
 
-    /// The usual layer's methods.
+    /// Returns the I/O methods of the default VFS.
     fn usual(&self) -> &'static ffi::sqlite3_io_methods {
         let made = self.methods.get().and_then(Option::as_ref);
         made.expect("a file of this layer has its methods by them").usual
     }
 
-    /// The layer's methods, for files that usually have these methods.
+    /// Returns the shim's I/O methods that wrap `base`, or `None` if `base` is incomplete or
+    /// differs from the table first wrapped.
     fn methods(
         &'static self,
         usual: &'static ffi::sqlite3_io_methods,
@@ -137,12 +138,13 @@ impl Layer {
         std::ptr::eq(made.usual, usual).then_some(&made.ours)
     }
 
-    /// Opens a file, and adds the layer's own data if the file is of the layer's kind.
+    /// Opens a file through the default VFS, and attaches the shim's state and methods if the file
+    /// type matches.
     ///
     /// # Safety
     ///
-    /// The arguments are those with which SQLite called the layer's `open`, and the layer's methods
-    /// end in [`Layer::close`], with the same `T`.
+    /// The arguments must be those that SQLite passed to `xOpen`. The shim's `xClose` must call
+    /// [`VfsShim::close`] with the same `T`.
     unsafe fn open<T>(
         &'static self,
         (vfs, name, file, flags, out): (
@@ -173,21 +175,21 @@ impl Layer {
         unsafe { file.cast::<u8>().add(at).cast() }
     }
 
-    /// The layer's own data of an open file.
+    /// Returns the shim's state for an open file.
     ///
     /// # Safety
     ///
-    /// The file was opened by [`Layer::open`] with this `T`, and has the layer's methods; there is
-    /// no other reference to these data at this time.
+    /// The file must have been opened by [`VfsShim::open`] with the same `T` and must use the
+    /// shim's methods. No other reference to the state may exist.
     unsafe fn own<'f, T>(&self, file: *mut ffi::sqlite3_file) -> &'f mut T {
         unsafe { &mut *(*self.tail::<T>(file)).own }
     }
 
-    /// Closes a file.
+    /// Frees the shim's state and closes the file.
     ///
     /// # Safety
     ///
-    /// As with [`Layer::own`], and the file is not used any more.
+    /// The requirements of [`VfsShim::shim_state`] apply, and the file must not be used afterwards.
     unsafe fn close<T>(&self, file: *mut ffi::sqlite3_file) -> c_int {
         let close = self.usual().xClose.expect("checked");
         unsafe {
@@ -196,11 +198,12 @@ impl Layer {
         }
     }
 
-    /// The layer's own data of a connection's database, if the connection uses the layer.
+    /// Returns the shim's state for a connection's main database, or `None` if the connection does
+    /// not use the shim.
     ///
     /// # Safety
     ///
-    /// The layer opens files with this `T`.
+    /// `T` must be the state type with which the shim opens files.
     unsafe fn of_database<'c, T>(&self, connection: &'c mut Connection) -> Option<&'c mut T> {
         let made = self.methods.get().and_then(Option::as_ref)?;
         let mut file: *mut ffi::sqlite3_file = std::ptr::null_mut();

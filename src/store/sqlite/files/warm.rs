@@ -1,12 +1,12 @@
-//! Has the system read a store's files ahead after a start.
+//! Prefetches the database files into the OS page cache after startup.
 //!
-//! After a start of the machine, and often after one of the node, none of its files is in the
-//! system's memory. Each read of a row would wait for the disk on its own, and clients' requests
-//! would wait behind those reads. Read in large pieces, the same bytes take a second or two.
+//! The page cache is cold after a reboot, and often after a restart. Every row read would then
+//! block on the disk and delay client requests, whereas large sequential reads load the same data
+//! in a second or two.
 //!
-//! Promises: the last [`MAX_BYTES`] of the files are requested, the ends of all files first, at no
-//! more than a piece in [`REST`]; this ends with the store. Not promised: that the system does it,
-//! or keeps what it has read.
+//! Guarantees: requests at most [`MAX_PREFETCH_BYTES`], backwards from the end of each file, at one
+//! chunk per [`CHUNK_INTERVAL`]. Stops when the store is dropped. The OS may ignore the requests or
+//! evict the pages again.
 
 use std::path::Path;
 use std::sync::Weak;
@@ -17,15 +17,17 @@ use super::file;
 use crate::held::Held;
 use crate::sqlite::Shared;
 
-/// How much is read ahead at most: some half a million rows of 900 bytes. Any machine that serves
-/// so many has memory for them.
+/// Total prefetch limit: about half a million 900-byte rows, which fits in the memory of any
+/// machine that serves that many.
 const MAX_BYTES: u64 = 512 << 20;
-/// How much is requested at once.
+/// Size of one prefetch request.
 const PIECE_BYTES: u64 = 4 << 20;
-/// The time between two pieces, which leaves the disk to commits: 200 MB a second.
+/// Delay between prefetch requests. Limits the rate to 200 MB/s, leaving disk bandwidth for
+/// commits.
 const REST: Duration = Duration::from_millis(20);
 
-/// Reads ahead on a thread of its own, while the store lives. Small stores need no thread for this.
+/// Prefetches the database files on a background thread, which stops if the store is dropped. Does
+/// nothing for a small store.
 pub fn read_ahead(dir: &Path, files: u32, store: Weak<Shared>) {
     let opened = (0..files).map(|file| Held::open(&file::path(dir, file)));
     let Ok(opened) = opened.collect::<Result<Vec<Held>, _>>() else {
@@ -51,7 +53,8 @@ pub fn read_ahead(dir: &Path, files: u32, store: Weak<Shared>) {
     }
 }
 
-/// The pieces in the order in which they are read: each with its file and offset.
+/// Returns the (file, offset) of each chunk in prefetch order: round-robin over the files, last
+/// chunk first.
 fn pieces(lengths: Vec<u64>) -> Vec<(usize, u64)> {
     let mut left: Vec<u64> = lengths.iter().map(|bytes| bytes.div_ceil(PIECE_BYTES)).collect();
     let mut pieces = Vec::new();
@@ -67,7 +70,7 @@ fn pieces(lengths: Vec<u64>) -> Vec<(usize, u64)> {
     pieces
 }
 
-/// Requests a piece. Returns whether it makes sense to request more.
+/// Advises the kernel to read one chunk ahead. Returns false if the call fails.
 #[cfg(target_os = "linux")]
 fn ask_for(file: &Held, offset: u64) -> bool {
     use rustix::fs::{Advice, fadvise};
@@ -75,7 +78,7 @@ fn ask_for(file: &Held, offset: u64) -> bool {
     fadvise(&**file, offset, bytes, Advice::WillNeed).is_ok()
 }
 
-/// Other systems have no such means.
+/// Returns false, because prefetching is implemented only on Linux.
 #[cfg(not(target_os = "linux"))]
 fn ask_for(_: &Held, _: u64) -> bool {
     false

@@ -1,8 +1,7 @@
-//! Lists the items of a table that changed, for a reader of changes.
+//! Reads the change feed of an eventual table.
 //!
-//! Promises: every item that is returned was committed, in a state that it had at one moment; an
-//! item that changed again comes at its last change; the place that is returned covers only the
-//! changes up to it.
+//! Guarantees: every returned item is a committed state. An item that changed several times is
+//! returned only at its latest change. The returned cursor never skips an unread change.
 
 use rusqlite::{Connection, OptionalExtension};
 
@@ -17,11 +16,11 @@ use crate::sqlite::writing::logging::{brief, floor};
 use crate::sqlite::{Shared, file_of};
 use std::sync::atomic::Ordering;
 
-/// How many changes are read for one answer, most of which may be of items that changed again: this
-/// takes a reading thread some tens of milliseconds.
+/// Maximum number of change records scanned per response, including superseded ones. Takes a reader
+/// thread tens of milliseconds.
 const MAX_CHANGES: usize = 16_384;
 
-/// Reads the changes after a place.
+/// Reads one page of a table's change feed from all database files.
 pub struct Follower<'r> {
     connections: &'r [Database],
     shared: &'r Shared,
@@ -33,7 +32,7 @@ pub struct Follower<'r> {
 }
 
 impl<'r> Follower<'r> {
-    /// Reads on these connections, on which no snapshot may be open.
+    /// Creates a reader. The connections must not have an open read transaction.
     pub fn new(
         connections: &'r [Database],
         shared: &'r Shared,
@@ -43,11 +42,12 @@ impl<'r> Follower<'r> {
         Follower { connections, shared, ask, class, rows: Vec::new(), bytes: 0, seen: 0 }
     }
 
-    /// The changes, up to about this many bytes; none when the changes after the place are no
-    /// longer all kept.
+    /// Reads about `max_bytes` of changes. Returns `None` if the changes after the cursor are no
+    /// longer retained.
     pub fn read(mut self, max_bytes: usize) -> Result<Option<Stretch>, StoreError> {
         let files = self.connections.len();
-        // Read before the snapshots are taken, so that those have all these changes.
+        // Load the head sequence numbers before opening the snapshots, so that the snapshots
+        // include all changes up to them.
         let last = self.shared.last_changes.iter();
         let heads: Vec<u64> = last.map(|last| last.load(Ordering::SeqCst)).collect();
         let log = self.shared.incarnation.load(Ordering::SeqCst);
@@ -74,8 +74,8 @@ impl<'r> Follower<'r> {
         Ok(Some(Stretch { rows: self.rows, reached: Reached { log, after }, done }))
     }
 
-    /// The number after which to begin in a file; none if some of the changes since then are not
-    /// kept.
+    /// Returns the sequence number after which to resume in a file's change log, or `None` if
+    /// required changes are no longer retained.
     fn begin(
         &self,
         connection: &Connection,
@@ -115,8 +115,9 @@ impl<'r> Follower<'r> {
         Ok(Some(begin.unwrap_or(head)))
     }
 
-    /// Where this log was when the partition was the same as in another log, which had not got
-    /// further than this number.
+    /// Translates a position in another replica's change log to a local one. Uses the latest point
+    /// at or before `sequence` at which the two replicas of the partition were in sync. Returns
+    /// `None` if there is no such point.
     fn noted(
         &self,
         connection: &Connection,
@@ -137,14 +138,15 @@ impl<'r> Follower<'r> {
         Ok(noted.map(i64::cast_unsigned))
     }
 
-    /// Whether the item is so new that it is missing in the index.
+    /// Returns whether the item's row exists but is not in the on-disk key index yet.
     fn is_unfiled(&self, partition: Partition, key: &ItemKey) -> bool {
         let file = file_of(partition, self.connections.len());
         let unfiled = &self.shared.unfiled[file as usize];
         unfiled.place(partition, key).is_some()
     }
 
-    /// Reads on in a file. Returns whether it came to the file's end.
+    /// Reads a file's changes after `sequence` and advances it. Returns false if the page filled up
+    /// before the end of the log.
     fn read_file(
         &mut self,
         connection: &Connection,
@@ -180,16 +182,16 @@ impl<'r> Follower<'r> {
             }
             let known: i64 = change.get(2)?;
             let found = match change.get_ref(4)?.as_blob_or_null()? {
-                // The item was written anew as another row since, and comes later.
+                // The item was rewritten under a new row id, so a later change record covers it.
                 None if self.is_unfiled(partition, &key)
                     || is_there.exists((partition.0, key.as_bytes()))? =>
                 {
                     continue;
                 }
-                // The item was deleted, and its deletion is forgotten.
+                // The item was deleted and its tombstone has been purged.
                 None => Ok((StateHash::OF_NOTHING, SiblingSet::new())),
                 Some(bytes) => match row::state(&key, bytes) {
-                    // The item has changed since, and comes later.
+                    // This change was superseded, so a later change record covers the item.
                     Ok(state) if brief(state) != known => continue,
                     Ok(state) => row::decode(&key, bytes).map(|row| (state, row.set)),
                     Err(damage) => Err(damage),
@@ -200,7 +202,8 @@ impl<'r> Follower<'r> {
                     self.bytes += set.room_bytes();
                     self.rows.push(Row { key, state, set });
                 }
-                // Mending the row is a change, too, and lists the item then.
+                // Skip the corrupt row. Repairing it logs a new change, which returns the item to
+                // the feed.
                 Err(damage) => self.shared.note_unreadable(partition, &key, &damage),
             }
         }

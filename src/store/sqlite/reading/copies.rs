@@ -1,7 +1,7 @@
-//! Reads the items and answers of a strict group for a member that copies them.
+//! Reads a Raft group's items and deduplication table in pages, for snapshot transfer.
 //!
-//! Promises: a page is at least as new as the state that it names, and nothing in it is newer than
-//! the entry that it names; an item that cannot be read is an error, never absent.
+//! Guarantees: a page is at least as recent as the group state it carries, and no more recent than
+//! the log index it reports. An unreadable item causes an error and is never treated as absent.
 
 use std::ops::ControlFlow;
 
@@ -14,21 +14,23 @@ use crate::protocol::strict::storage::{Mark, Page, State, StrictReply};
 use crate::sqlite::strict::{bytes, logs, notes};
 use crate::strict::unknown;
 
-/// How many items a page has at most, whatever their size: reading them takes some milliseconds, and
-/// a snapshot that is open for longer holds back checkpoints.
+/// Maximum number of items per snapshot page. Reading them takes a few milliseconds; a longer read
+/// transaction would delay WAL checkpoints.
 const MAX_ITEMS: u32 = 1_000;
-/// How many bytes of rows are looked through for damage at a time, for the same reason.
+/// Maximum row bytes checked for corruption per request, so that the read transaction does not
+/// delay WAL checkpoints.
 const MAX_BYTES: usize = 4 << 20;
 
 impl Walk<'_> {
-    /// The group at present.
+    /// Reads the Raft group's current applied state.
     fn state(&self) -> rusqlite::Result<Result<State, StoreError>> {
         let _snapshot = self.connection.unchecked_transaction()?;
         let state = logs::state(self.connection, self.partition)?;
         Ok(state.and_then(|state| state.ok_or_else(|| unknown(self.partition))))
     }
 
-    /// See `StrictRequest::Page`.
+    /// Reads the snapshot page that starts at `from`: items first, then deduplicated responses,
+    /// then change records.
     pub fn page(&mut self, from: &Mark, max_bytes: usize) -> rusqlite::Result<Stored> {
         let state = match self.state()? {
             Ok(state) => state,
@@ -72,7 +74,7 @@ impl Walk<'_> {
         let Mark::Items { after } = from else {
             return Ok(Ok(()));
         };
-        // Items that were removed meanwhile leave no trace in the page, but count.
+        // Items deleted concurrently are omitted from the page, but count toward its limit.
         let listing = Listing {
             range: KeyRange::after(after.as_ref()),
             reverse: false,
@@ -110,7 +112,8 @@ impl Walk<'_> {
         }))
     }
 
-    /// See `StrictRequest::Damaged`.
+    /// Checks one batch of rows following `after`, and returns the corrupt keys and the key at
+    /// which to resume.
     pub fn damaged(&mut self, after: Option<&ItemKey>) -> rusqlite::Result<StoreReply> {
         let (mut keys, mut seen, mut size, mut last) = (Vec::new(), 0, 0, None);
         let range = KeyRange::after(after);
@@ -123,7 +126,7 @@ impl Walk<'_> {
             let found = walk.at(spot, &key, |row| {
                 size += row.len();
                 match bytes::decode_item(&key, row) {
-                    // What a newer release wrote is sound.
+                    // A row written by a newer release is not corrupt.
                     Err(damage) if !damage.is_newer() => Err(damage),
                     _ => Ok(()),
                 }
@@ -138,7 +141,7 @@ impl Walk<'_> {
         Ok(StoreReply::Strict(StrictReply::Damaged { keys, reached }))
     }
 
-    /// See `StrictRequest::Keys`.
+    /// Returns the first `limit` item keys of the Raft group.
     pub fn keys(&mut self, limit: usize) -> rusqlite::Result<StoreReply> {
         let mut keys = Vec::new();
         self.entries(&KeyRange::default(), false, limit, |_, _, key| {

@@ -1,10 +1,11 @@
-//! Answers reads on the calling thread.
+//! Serves point reads inline, on the calling thread.
 //!
-//! Reading a row that the system has in memory takes a few microseconds; handing the request to
-//! another thread and the answer back costs several times as much. Promises: a read that is
-//! answered here sees every change that was answered before it was submitted; a thread never waits
-//! here for another one; while the disk is slow, reads go to the reading threads, so that other
-//! threads wait for a disk no more often than [`Pace`] allows.
+//! Reading a cached row takes a few microseconds, and a round trip to a reader thread costs several
+//! times as much.
+//!
+//! Guarantees: an inline read sees every write acknowledged before it was submitted, and never
+//! waits for another thread. While reads block on the disk, [`SlowReadBreaker`] diverts them to the
+//! reader threads.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
@@ -19,26 +20,26 @@ use crate::protocol::strict::storage::StrictReply;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::{OpenError, Shared, file_of};
 
-/// How many threads may read at once in this way. Each costs a connection and its cache for each
-/// file. A thread that finds all of them taken hands its read to the reading threads.
+/// Maximum number of concurrent inline reads. Each slot costs one connection and page cache per
+/// file. If all are busy, the read goes to the reader threads.
 const BENCHES: usize = 4;
 
-/// The page cache of each connection. It stays valid while nothing is written, and the inner pages
-/// of some million rows fit.
+/// Page cache size of each inline connection. It holds the interior B-tree pages of a few million
+/// rows and stays valid until the next write.
 const CACHE_KIB: i64 = 8 * 1024;
 
-/// A read that takes longer than this has waited for a disk: from memory even a large row takes a
-/// tenth of it.
+/// A read slower than this is assumed to have blocked on the disk. Even a large cached row takes a
+/// tenth of this time.
 const SLOW_US: u64 = 250;
-/// What a slow read adds to the strain; a quick one subtracts one. More than one slow read in so
-/// many is too many.
+/// Penalty added by a slow read; a fast read subtracts 1. The penalty grows if more than about one
+/// read in this many is slow.
 const STRAIN_OF_SLOW: u32 = 16;
-/// From which strain on reads go to the reading threads.
+/// Accumulated penalty at which reads are diverted to the reader threads.
 const MAX_STRAIN: u32 = 64;
-/// How many reads go to the reading threads before reading here is tried again.
+/// Number of reads diverted to the reader threads before inline reads are tried again.
 const READS_ELSEWHERE: u32 = 2_000;
 
-/// Decides whether reads are quick enough for the calling threads.
+/// Circuit breaker that suspends inline reads when too many of them are slow.
 #[derive(Default)]
 struct Pace {
     strain: AtomicU32,
@@ -46,18 +47,19 @@ struct Pace {
 }
 
 impl Pace {
-    /// Whether the next read may be made here.
+    /// Returns whether the next read may run inline. Otherwise counts it toward the cooldown.
     fn allows(&self) -> bool {
         let left = self.elsewhere.load(Ordering::Relaxed);
         if left == 0 {
             return true;
         }
-        // Two threads that count down at once send one read more or less to the reading threads.
+        // This decrement is racy, but a lost update only changes the cooldown by one read.
         self.elsewhere.store(left - 1, Ordering::Relaxed);
         false
     }
 
-    /// Notes how long a read took here.
+    /// Records the latency of an inline read, and trips the breaker if the penalty reaches the
+    /// threshold.
     fn note(&self, took_us: u64) {
         let strain = self.strain.load(Ordering::Relaxed);
         let strain =
@@ -71,11 +73,10 @@ impl Pace {
     }
 }
 
-/// A connection to one file, with the snapshot that it may hold.
+/// A read connection to one database file, which may keep its snapshot open between reads.
 struct Seat {
     connection: Database,
-    /// How many times the file's changes had been answered when the held snapshot was taken; none
-    /// when no snapshot is held.
+    /// The file's commit count when the open snapshot was taken, or `None` if no snapshot is open.
     held_at: Option<u64>,
 }
 
@@ -85,18 +86,17 @@ impl Seat {
     }
 
     fn let_go(&mut self) -> rusqlite::Result<()> {
-        // A failure may have ended the snapshot already.
+        // An earlier error may already have rolled back the read transaction.
         match self.held_at.take() {
             Some(_) if !self.connection.is_autocommit() => self.execute("COMMIT"),
             _ => Ok(()),
         }
     }
 
-    /// Makes sure that the next read sees a state of the file with every change that is answered by
-    /// this moment.
+    /// Replaces a stale snapshot, so that the next read sees every write acknowledged so far.
     fn hold(&mut self, tide: &Tide) -> rusqlite::Result<()> {
-        // This is read before the snapshot is taken, which then also holds any change that is
-        // answered in between.
+        // Load the commit count before opening the snapshot, so that the snapshot is at least as
+        // recent as the count.
         let answered = tide.answered.load(Ordering::SeqCst);
         let may_hold = !tide.is_ebbing.load(Ordering::SeqCst);
         if may_hold && self.held_at == Some(answered) {
@@ -111,31 +111,31 @@ impl Seat {
     }
 }
 
-/// What a file's writer tells the threads that read beside it.
+/// Published by a file's writer so that inline readers know when their snapshots are stale.
 ///
-/// A snapshot stays good until the next change is answered, and keeping it saves each read two
-/// locks and SQLite its cache. But SQLite cannot begin the log anew while a snapshot is held, so
-/// none is kept from a checkpoint to the commit after it.
+/// A snapshot is valid until the next commit is acknowledged. Reusing it saves two lock operations
+/// per read and preserves SQLite's page cache. An open snapshot prevents a WAL restart, so reuse is
+/// disabled from a checkpoint until the next commit.
 #[derive(Default)]
 pub struct Tide {
-    /// How many times changes were answered.
+    /// Number of write batches acknowledged for this database file.
     answered: AtomicU64,
-    /// Whether snapshots must be given back at once.
+    /// Whether readers must release their snapshot after every read, so that the WAL can restart.
     is_ebbing: AtomicBool,
 }
 
-/// The connections for reads on the calling threads.
+/// Connection pool for reads that run on the calling thread.
 pub struct Here {
     shared: Arc<Shared>,
-    /// By file.
+    /// One snapshot epoch per database file.
     tides: Vec<Tide>,
-    /// Each has a seat for every file; none once the store is closed.
+    /// Each slot holds one reader per database file, or `None` once the store is closed.
     benches: Vec<Mutex<Option<Vec<Seat>>>>,
     pace: Pace,
 }
 
 impl Here {
-    /// Opens the connections for a store of this many files.
+    /// Opens the connection pool for a store with `file_count` database files.
     pub fn open(dir: &Path, files: u32, shared: Arc<Shared>) -> Result<Self, OpenError> {
         let seat = |file| -> Result<Seat, OpenError> {
             Ok(Seat {
@@ -155,7 +155,7 @@ impl Here {
         })
     }
 
-    /// Reads a row; none when a reading thread should do it.
+    /// Reads a row inline. Returns `None` if the read must go to a reader thread instead.
     pub fn read(
         &self,
         partition: Partition,
@@ -178,15 +178,16 @@ impl Here {
         Some(reply)
     }
 
-    /// Reads an item of a strict table, see [`Shared::read_strict`]; none when a reading thread
-    /// should do it.
+    /// Reads a strict-table item inline. Returns `None` if the read must go to a reader thread
+    /// instead.
     pub fn read_strict(
         &self,
         (group, key): (Partition, &ItemKey),
         name: Option<Name>,
     ) -> Option<Stored> {
-        // A write of a new item needs no snapshot, whose pages would have to be read anew after each
-        // commit. Reads, which have no names, mostly find their items, and would look in vain.
+        // Fast path for inserts: if the in-memory filters rule out both the key and the request id,
+        // skip SQLite, whose cache is cold after each commit. Plain reads (no request id) usually
+        // find their item, so they skip this check.
         let unfiled = &self.shared.unfiled[file_of(group, self.tides.len()) as usize];
         let is_new = || unfiled.place(group, key).is_none() && unfiled.rules_out(group, key);
         if name.is_some_and(|name| is_new() && self.shared.answers.rule_out(group, name)) {
@@ -198,7 +199,8 @@ impl Here {
         })
     }
 
-    /// Has `read` read a row, if there is a seat; for its item see [`Shared::read`].
+    /// Runs `read` on a free connection. Returns `None` if all are busy, the breaker has tripped or
+    /// the store is closed.
     fn with_seat(
         &self,
         partition: Partition,
@@ -211,14 +213,15 @@ impl Here {
         for bench in &self.benches {
             let mut seats = match bench.try_lock() {
                 Ok(seats) => seats,
-                // A seat whose thread panicked may be in any state, and is not used.
+                // Skip busy slots, and poisoned ones, whose connections are in an unknown state.
                 Err(TryLockError::WouldBlock | TryLockError::Poisoned(_)) => continue,
             };
             let seats = seats.as_mut()?;
             let file = file_of(partition, seats.len());
             let seat = &mut seats[file as usize];
             let watch = Stopwatch::start();
-            // This is looked up before the snapshot is taken, see unfiled.rs.
+            // Check the unindexed rows before opening the snapshot, or a row being indexed
+            // concurrently could be missed.
             let place = self.shared.unfiled[file as usize].place(partition, key);
             let reply = match seat.hold(&self.tides[file as usize]) {
                 Ok(()) => read(&seat.connection, (partition, key, place)),
@@ -230,21 +233,23 @@ impl Here {
         None
     }
 
-    /// Called when changes of this file are about to be answered.
+    /// Invalidates the file's snapshots and re-enables snapshot reuse. The writer calls this before
+    /// acknowledging a commit.
     pub fn flow(&self, file: u32) {
         let tide = &self.tides[file as usize];
         tide.answered.fetch_add(1, Ordering::SeqCst);
         tide.is_ebbing.store(false, Ordering::SeqCst);
     }
 
-    /// Ends all snapshots of this file, and lets none be kept until the next [`Here::flow`].
+    /// Releases all snapshots of the file, and disables their reuse until the next
+    /// [`InlineReaders::advance_epoch`].
     pub fn ebb(&self, file: u32) {
         self.tides[file as usize].is_ebbing.store(true, Ordering::SeqCst);
         self.let_go(file, |_| true);
     }
 
-    /// Ends all outdated snapshots. A thread that has not read since would keep its snapshot until
-    /// its next read, and the log could not be moved beyond it.
+    /// Releases the file's stale snapshots. An idle reader would otherwise keep its snapshot and
+    /// block WAL checkpoints.
     pub fn let_go_of_old(&self, file: u32) {
         let answered = &self.tides[file as usize].answered;
         self.let_go(file, |held_at| held_at != answered.load(Ordering::SeqCst));
@@ -265,7 +270,7 @@ impl Here {
         }
     }
 
-    /// Closes the connections.
+    /// Closes all pooled connections.
     pub fn close(&self) {
         for bench in &self.benches {
             *bench.lock().unwrap_or_else(PoisonError::into_inner) = None;

@@ -1,7 +1,8 @@
-//! Reads lists of strict items, and which of them changed.
+//! Range scans and change feed reads for strict tables.
 //!
-//! Promises: a list shows the items at one moment, but for those whose rows came or went while it was
-//! read: the group knows these; an item that cannot be read is an error, never absent.
+//! Guarantees: a scan is a consistent snapshot, except for rows inserted or deleted while it runs,
+//! which the Raft group tracks itself. An unreadable item causes an error and is never treated as
+//! absent.
 
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
@@ -16,17 +17,17 @@ use crate::protocol::strict::storage::{Fate, Note, StrictReply};
 use crate::sqlite::strict::{bytes, logs, notes};
 use crate::strict::unknown;
 
-/// How many notes are read for one answer, most of which may be of items that changed again.
+/// Maximum number of change records scanned per response, including superseded ones.
 const MAX_NOTES: u32 = 4_096;
 
 impl Walk<'_> {
-    /// See `StrictRequest::List`.
+    /// Executes a range scan of a strict table and wraps the page in a store reply.
     pub fn list(&mut self, listing: &Listing) -> rusqlite::Result<Stored> {
         let listed = self.items(listing)?;
         Ok(listed.map(|listed| StoreReply::Strict(StrictReply::Listed(listed))))
     }
 
-    /// Reads strict items, for a list or for a member that copies them.
+    /// Reads one page of strict-table items, for a range scan or a snapshot transfer.
     pub fn items(&mut self, listing: &Listing) -> rusqlite::Result<Result<Listed, StoreError>> {
         let limit = listing.limit as usize;
         let (mut items, mut seen, mut size, mut last) = (Vec::new(), 0, 0, None);
@@ -58,7 +59,8 @@ impl Walk<'_> {
         Ok(Ok(Listed { items, reached }))
     }
 
-    /// See `StrictRequest::Changes`.
+    /// Reads one page of a strict table's change feed. The reply holds `None` if the changes after
+    /// the cursor are no longer retained.
     pub fn changes(
         &mut self,
         (table, after): (TableId, Option<Version>),
@@ -70,7 +72,8 @@ impl Walk<'_> {
             Ok(None) => return Ok(Err(unknown(self.partition))),
             Err(error) => return Ok(Err(error)),
         };
-        // The group may have begun to note changes so recently that this is not applied yet.
+        // The table may be missing here if the log entry that enables its change feed has not been
+        // applied yet.
         let first = state.followed.get(&table).copied();
         if after.is_some_and(|after| first.is_some_and(|first| after < first)) {
             return Ok(Ok(StoreReply::Strict(StrictReply::Changes(None))));
@@ -78,7 +81,8 @@ impl Walk<'_> {
         let after = after.or(first).unwrap_or_default();
         let place = (table, after);
         let (noted, is_whole) = notes::read(self.connection, self.partition, place, MAX_NOTES)?;
-        // Each item is read as it is now: one that has changed again by then comes later.
+        // Items are read in their current state. One that has changed again is returned with its
+        // later change record.
         drop(snapshot);
         let applied = Version(state.applied.0 + state.offset);
         let mut told = Followed { changes: Vec::new(), reached: after, done: is_whole };
@@ -109,7 +113,8 @@ impl Walk<'_> {
         Ok(Ok(StoreReply::Strict(StrictReply::Changes(Some(told)))))
     }
 
-    /// What a change left of its item; none if that has changed since.
+    /// Joins a change record with its item. Returns `None` if a later change has superseded the
+    /// record.
     fn left(&self, note: &Note) -> Result<Option<Changed>, StoreError> {
         let place = self.unfiled().place(self.partition, &note.key);
         let item = (self.partition, &note.key, place);

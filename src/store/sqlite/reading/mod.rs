@@ -1,6 +1,6 @@
-//! Reading: on the calling thread ([`here`]), on the reading threads ([`reader`]), many rows at
-//! once ([`walk`]), those of strict tables ([`lists`]), and the items that changed ([`changes`]). The hashes of rows are in memory, so
-//! that the rows need not be read ([`states`]).
+//! The store's read path: point reads on the calling thread ([`inline`]) or on reader threads
+//! ([`reader`]), multi-row reads ([`scanner`]), strict-table scans ([`strict_scans`]) and the
+//! change feed ([`change_feed`]). [`state_cache`] serves digest reads from memory.
 
 pub mod changes;
 mod copies;

@@ -1,8 +1,8 @@
-//! The reading threads.
+//! The store's reader threads.
 //!
-//! Promises: a query sees every change that was answered before the query was submitted; each query
-//! sees each file at one moment. A thread takes all queries that have gathered since it last
-//! looked, and reads them under one snapshot per file.
+//! Guarantees: a query sees every write acknowledged before it was submitted, and a consistent
+//! snapshot of each file. A thread dequeues queries in batches and runs each batch with one
+//! snapshot per file.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -30,12 +30,13 @@ use crate::sqlite::older as keys;
 use crate::sqlite::queue::Queue;
 use crate::sqlite::{Answer, Shared, file_of};
 
-/// How many short queries may share a snapshot, so that one never holds back a checkpoint for long.
+/// Maximum number of point reads that share a snapshot, so that it does not delay WAL checkpoints
+/// for long.
 pub const MAX_BATCH: usize = 64;
 
-/// A query for the reading threads.
+/// A request queued for the reader threads.
 pub enum Query {
-    /// Reads many rows at once: on a thread of its own, unless a client waits.
+    /// A multi-row read. Runs on the bulk read thread unless a client is waiting for it.
     Survey {
         partition: Partition,
         survey: Survey,
@@ -62,7 +63,7 @@ pub enum Query {
         name: Option<Name>,
         answer: Answer,
     },
-    /// Lists what changed in a table, in all files.
+    /// Reads a table's change feed from all database files.
     Changes {
         ask: changes::Ask,
         class: Class,
@@ -75,21 +76,21 @@ pub enum Query {
     },
 }
 
-/// Which part of a row is wanted.
+/// The part of a row that a read returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Part {
     Whole,
-    /// Only the hash of its state, which is in the header.
+    /// Only the state hash from the row header (a digest read).
     State,
-    /// What an attempt of this write has to know, see `StoreRequest::Recall`. This is used where
-    /// contexts have dropped keys.
+    /// The row with any evicted record of this idempotency key, to deduplicate a retried write.
+    /// Used only if the file has evicted idempotency keys.
     For {
         once: Once,
         brief: bool,
     },
 }
 
-/// A query about a partition, see `StoreRequest`.
+/// A multi-row read of one partition.
 pub enum Survey {
     Leaves {
         buckets: Vec<u32>,
@@ -101,7 +102,7 @@ pub enum Survey {
         max_bytes: usize,
     },
     Scan(Scan),
-    /// For a member that copies a strict group.
+    /// Reads one page of a Raft group's snapshot for transfer to another member.
     Page {
         from: Mark,
         max_bytes: usize,
@@ -112,7 +113,7 @@ pub enum Survey {
     Damaged {
         after: Option<ItemKey>,
     },
-    /// Of strict items.
+    /// Scans a key range of a strict table.
     List(Listing),
     Changes {
         table: TableId,
@@ -122,28 +123,29 @@ pub enum Survey {
     },
 }
 
-/// A hint without the row that it names.
+/// A hint's id and item key, without the item's row.
 struct Noted {
     id: HintId,
     partition: Partition,
     key: ItemKey,
 }
 
-/// One reading thread's state.
+/// The state of one reader thread.
 pub struct Reader {
-    /// By file.
+    /// One read-only connection per database file.
     pub connections: Vec<Database>,
     pub queue: Arc<Queue<Query>>,
     pub shared: Arc<Shared>,
-    /// How many queries may share a snapshot.
+    /// Maximum number of queries that share a snapshot.
     pub max_batch: usize,
 }
 
 impl Reader {
-    /// Answers queries until the queue is closed and empty.
+    /// Executes queries until the queue is closed and empty.
     pub fn run(self) {
         let mut queries = VecDeque::with_capacity(self.max_batch);
-        // By file, while a snapshot is open: the value of `Unfiled::forgotten` before it was taken.
+        // Per file with an open snapshot: the eviction count of its map of unindexed rows when the
+        // snapshot was opened.
         let mut open = vec![None; self.connections.len()];
         while self.queue.take(self.max_batch, &mut queries) {
             let share = queries.len() > 1;
@@ -156,11 +158,11 @@ impl Reader {
         }
     }
 
-    /// Makes sure that the next read of a file sees all that was answered before its query came, and
-    /// with `share` keeps the snapshot for the queries after it.
+    /// Ensures that the next read of the file sees all writes acknowledged before its query was
+    /// submitted. With `share_snapshot`, keeps the snapshot open for the rest of the batch.
     fn begin(&self, file: usize, share: bool, open: &mut [Option<u64>]) -> Result<(), StoreError> {
-        // SQLite takes the snapshot at the first read after BEGIN. That is after the query was
-        // submitted, and after its row was looked up among the unfiled ones (unfiled.rs).
+        // SQLite takes the snapshot at the first read after BEGIN. As required, that is after the
+        // query was submitted and after its key was looked up in the unindexed rows.
         let (connection, open) = (&self.connections[file], &mut open[file]);
         let forgotten = self.shared.unfiled[file].forgotten();
         if open.is_some_and(|before| before != forgotten) {
@@ -196,12 +198,12 @@ impl Reader {
             }
             Query::Survey { partition, survey, answer } => {
                 let file = file_of(partition, self.connections.len()) as usize;
-                // A survey takes a snapshot of its own.
+                // A bulk read opens its own snapshot.
                 end_snapshot(&self.connections[file], &mut open[file]);
                 answer.give(self.survey(file, partition, &survey));
             }
             Query::Changes { ask, class, max_bytes, answer } => {
-                // This query takes snapshots of its own.
+                // The change feed reader opens its own snapshots.
                 for (connection, open) in self.connections.iter().zip(open) {
                     end_snapshot(connection, open);
                 }
@@ -222,7 +224,7 @@ impl Reader {
         }
     }
 
-    /// One of the records about the store itself.
+    /// Reads a metadata record from file 0. Returns `None` if it does not exist.
     fn record(&self, name: &str) -> Result<Option<Vec<u8>>, StoreError> {
         let select = "SELECT bytes FROM meta WHERE name = ?1";
         self.connections[0]
@@ -257,8 +259,8 @@ impl Reader {
         walk().unwrap_or_else(|error| Err(self.shared.meaning(file as u32, &error)))
     }
 
-    /// Takes hints from the files in turn, so that none waits until another is empty. A hint whose
-    /// row is damaged is skipped and stays: the item is neither delivered nor forgotten.
+    /// Reads up to `limit` hints for `target`, round-robin over the files so that none starves. A
+    /// hint whose row is corrupt is skipped but not deleted.
     fn hints(&self, target: NodeId, limit: usize) -> Result<Vec<Hint>, StoreError> {
         let mut hints = Vec::new();
         let mut after = vec![0; self.connections.len()];
@@ -273,11 +275,12 @@ impl Reader {
         }
     }
 
-    /// The hint with its row; none when the row cannot be read.
+    /// Loads the row that a hint refers to. Returns `None` if the row is unreadable.
     fn with_row(&self, noted: Noted) -> Option<Hint> {
         let Noted { id, partition, key } = noted;
         let file = id.file as usize;
-        // Each hint gets a snapshot of its own, which is taken after this.
+        // Each hint's row is read in a new snapshot, opened after this lookup of the unindexed
+        // rows.
         let place = self.shared.unfiled[file].place(partition, &key);
         let item = (partition, &key, place);
         let read = self.shared.read_row(&self.connections[file], item, row::decode);
@@ -290,7 +293,8 @@ impl Reader {
         }
     }
 
-    /// Hints without their rows, after these sequences by file, which it advances.
+    /// Reads up to `limit` hints without their rows, and advances the per-file sequence cursors in
+    /// `after`.
     fn noted(
         &self,
         target: NodeId,
@@ -362,7 +366,7 @@ fn count_hints(
     Ok(())
 }
 
-/// A hint's sequence and the item that it names; the item is none when the hint is damaged.
+/// Decodes a hint's sequence number and item key. The key is `None` if it is corrupt.
 fn named(found: &rusqlite::Row<'_>) -> rusqlite::Result<(i64, Option<(Partition, ItemKey)>)> {
     let partition = u32::try_from(found.get::<_, i64>(1)?).ok().map(Partition);
     let key = ItemKey::decode(found.get_ref(2)?.as_blob()?);
@@ -370,8 +374,8 @@ fn named(found: &rusqlite::Row<'_>) -> rusqlite::Result<(i64, Option<(Partition,
 }
 
 impl Shared {
-    /// Answers a read of one row. `place` is the result of `Unfiled::place` for it, from before the
-    /// connection's snapshot was taken, or seen to be fresh.
+    /// Executes a point read. The third element of `item` is the row id if the row is unindexed. It
+    /// must have been looked up before the connection's snapshot was opened or validated.
     pub fn read(
         &self,
         connection: &Connection,
@@ -387,7 +391,8 @@ impl Shared {
         }
     }
 
-    /// Which part of an item to read for an attempt of this write.
+    /// Chooses the projection for deduplicating a write. Skips the lookup of evicted idempotency
+    /// keys if the file has none.
     pub fn recall(&self, partition: Partition, once: Once, brief: bool) -> Part {
         let file = file_of(partition, self.files as usize);
         match (self.older_turns[file as usize].load(Ordering::SeqCst), brief) {
@@ -404,7 +409,8 @@ impl Shared {
         once: Once,
         brief: bool,
     ) -> Result<StoreReply, StoreError> {
-        // The row is read first: keys that its context drops later were still in it.
+        // Read the row before the evicted idempotency keys, so that a key evicted in between is not
+        // missed.
         let row = self.read_row(connection, item, row::decode_with_state)?;
         let is_wanted = |(row, _): &(Row, StateHash)| older::is_wanted(&row.set, once);
         let mut known = Vec::new();
@@ -423,7 +429,8 @@ impl Shared {
         Ok(StoreReply::Row(row))
     }
 
-    /// Reads a row's bytes and passes them to `decode`. For the item see [`Shared::read`].
+    /// Reads a row and decodes it with `decode`. Returns `None` if it does not exist. See
+    /// [`SharedState::read`] for the row id.
     pub fn read_row<T>(
         &self,
         connection: &Connection,
@@ -441,7 +448,8 @@ impl Shared {
                     self.heavy.found(key, bytes.len());
                     return Ok(Some(decode(key, bytes)));
                 }
-                // The snapshot is older than the row, or younger than the row's removal.
+                // The snapshot predates the row's insertion or follows its deletion. Fall back to
+                // the key index.
             }
             let mut statement = connection.prepare_cached(
                 "SELECT i.row FROM places p LEFT JOIN items i ON i.id = p.id
@@ -470,7 +478,7 @@ impl Shared {
     }
 }
 
-/// Ends a reading thread's snapshot, if one is open.
+/// Ends the connection's read transaction, if one is open.
 fn end_snapshot(connection: &Connection, open: &mut Option<u64>) {
     if open.take().is_some() {
         let ended = connection.prepare_cached("COMMIT").and_then(|mut end| end.execute([]));
@@ -480,7 +488,7 @@ fn end_snapshot(connection: &Connection, open: &mut Option<u64>) {
     }
 }
 
-/// All rows of a partition in the order of their keys, damaged ones included.
+/// Returns all rows of a partition in key order. Fails if any row is corrupt.
 pub fn scan(
     connection: &Connection,
     partition: Partition,

@@ -1,19 +1,17 @@
-//! Keeps the state hashes of recently written and read rows in memory.
+//! In-memory cache of the state hashes of recently written and read rows.
 //!
-//! Two of the three replicas that a get asks are asked only for the hash of their state, and
-//! looking that up takes SQLite as long as reading the row. Promises: the returned state is the one
-//! that the last answered change left, or a later one; memory is [`BYTES`] for each store and no
-//! more. A state may be forgotten at any time, and then the row is read.
+//! A get sends digest reads to two of its three replicas, and SQLite needs as long to fetch a hash
+//! as to fetch the row.
 //!
-//! An item is identified here by some fifty bits of a hash of its partition and key. If two items
-//! share these bits, one gets the other's state. No replica holds that as the state of this item,
-//! so the coordinator finds a difference where there is none and asks for the whole row. Not
-//! promised: that damage on the disk is noticed when a state comes from memory. Reads of the row
-//! notice it, and so does the walk over all rows.
+//! Guarantees: a cached hash is at least as recent as the last acknowledged write. Memory use is at
+//! most [`CACHE_BYTES`] per store. Entries may be evicted at any time, and a miss reads the row.
 //!
-//! The cost of a lookup is the number of memory lines that it touches, since each is far from the
-//! one before: an item's state, and those that share its place, are one line of the processor's
-//! cache.
+//! Entries are identified by about 50 bits of a hash of partition and key. A collision returns
+//! another item's state hash, which only causes a spurious digest mismatch and a full read. A cache
+//! hit does not detect on-disk corruption; full reads and scans do.
+//!
+//! Lookup cost is dominated by CPU cache misses, so the cache is set-associative with one CPU cache
+//! line per set.
 
 use std::hash::BuildHasher;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,20 +21,20 @@ use foldhash::quality::RandomState;
 use crate::protocol::id::{ItemKey, Partition};
 use crate::protocol::siblings::StateHash;
 
-/// How much memory the states may take: enough for a million and a half of them.
+/// Memory budget of the cache: enough for 1.5 million state hashes.
 pub const BYTES: usize = 32 << 20;
-/// How many places an item may lie in; the oldest entry makes room for a new one.
+/// Associativity: the number of entries per cache line. Inserting into a full line evicts its
+/// oldest entry.
 const WAYS: usize = 3;
-/// How many parts have a lock of their own.
+/// Number of independently locked cache shards.
 const SHARDS: usize = 64;
-/// How many lines each part has.
 const LINES: usize = BYTES / SHARDS / size_of::<Line>();
 
-/// Three states of two words each, then the tags of their items in halves of a word.
-/// Numbers, because the system gives zeroed memory that costs nothing until it is touched.
+/// Three 128-bit state hashes followed by their 32-bit tags. A plain integer array can be allocated
+/// as zero pages, which use no memory until touched.
 type Line = [u64; 8];
 
-/// The tag of an empty place.
+/// The tag of an unused cache entry.
 const NOTHING: u32 = 0;
 
 fn tag(line: &Line, way: usize) -> u32 {
@@ -62,20 +60,20 @@ fn set(line: &mut Line, way: usize, tag: u32, state: StateHash) {
 
 struct Shard {
     lines: Vec<Line>,
-    /// How many changes this part was told.
+    /// Number of updates and invalidations in this shard, used to reject stale cache fills.
     changes: u64,
 }
 
-/// The states.
+/// A sharded, set-associative cache of row state hashes.
 pub struct States {
     hasher: RandomState,
     shards: Vec<Mutex<Shard>>,
 }
 
-/// An item whose state was not here; see [`States::learn`].
+/// Token returned on a cache miss, to be passed to [`StateHashCache::fill_after_miss`].
 pub struct Unknown {
     item: u64,
-    /// How many changes the item's part had been told.
+    /// The shard's write count at the time of the miss.
     changes: u64,
 }
 
@@ -89,8 +87,8 @@ impl Default for States {
     }
 }
 
-/// The line of an item. The lowest bits of the item's hash select the shard, those above them the
-/// line, and the upper half is its tag.
+/// Returns the cache line for a key hash. The lowest bits select the shard, the next bits the line,
+/// and the upper 32 bits are the tag.
 fn line_of(item: u64) -> usize {
     (item as u32 as usize / SHARDS) % LINES
 }
@@ -100,7 +98,7 @@ fn tag_of(item: u64) -> u32 {
 }
 
 impl Shard {
-    /// The item's line, and its place in it.
+    /// Returns the key's cache line, and its position in the line if it is cached.
     fn find(&mut self, item: u64) -> (&mut Line, Option<usize>) {
         let line = &mut self.lines[line_of(item)];
         let way = (0..WAYS).find(|way| tag(line, *way) == tag_of(item));
@@ -130,8 +128,8 @@ impl States {
         shard.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The item's state, if it is known here. A caller that reads it elsewhere then has to take the
-    /// snapshot for that after this call.
+    /// Returns the item's cached state hash. On a miss, the caller must read the row from a
+    /// snapshot opened after this call.
     pub fn get(&self, partition: Partition, key: &ItemKey) -> Result<StateHash, Unknown> {
         let item = self.item(partition, key);
         let mut shard = self.shard(item);
@@ -141,9 +139,9 @@ impl States {
         }
     }
 
-    /// Takes the state that was read elsewhere, unless it may be outdated. The writer reports a
-    /// change here after readers take no more snapshots without it, so that an older state either
-    /// comes before that report, and is replaced, or comes too late.
+    /// Caches a hash read after a miss, unless the shard was written in between. The writer updates
+    /// the cache only once its commit is visible to new reads, so a stale fill is either
+    /// overwritten or rejected.
     pub fn learn(&self, unknown: &Unknown, state: StateHash) {
         let mut shard = self.shard(unknown.item);
         if shard.changes == unknown.changes {
@@ -151,7 +149,8 @@ impl States {
         }
     }
 
-    /// Sets the item's present state; none when its row was removed or cannot be read.
+    /// Updates the item's cached hash. Pass `None` to invalidate it when the row is deleted or
+    /// unreadable.
     pub fn set(&self, partition: Partition, key: &ItemKey, state: Option<StateHash>) {
         let item = self.item(partition, key);
         let mut shard = self.shard(item);
@@ -220,7 +219,7 @@ mod tests {
         states.set(partition, &key(2), Some(state(20)));
         states.learn(&unknown, state(2));
         assert_eq!(states.get(partition, &key(2)).ok(), Some(state(20)));
-        // The row was removed: the old state must not come back.
+        // After the row is deleted, a stale fill must not restore its hash.
         states.set(partition, &key(2), None);
         states.learn(&unknown, state(20));
         assert!(states.get(partition, &key(2)).is_err());

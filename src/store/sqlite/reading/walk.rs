@@ -1,14 +1,12 @@
-//! Walks over the rows of one partition, in the order of their keys.
+//! Scans the rows of one partition in key order.
 //!
-//! Promises: a walk goes by the index and by the rows that are missing there (unfiled.rs), so it
-//! finds exactly the rows that a read finds; a row that cannot be read never ends it, whether the
-//! row itself or the page below it is damaged; a damaged index is noticed where its keys are out of
-//! order, are no keys at all, or name another row than the one that they lead to.
+//! Guarantees: a scan merges the key index with the unindexed rows, so it finds exactly the rows
+//! that point reads find. A corrupt row or table page does not abort the iteration. Index
+//! corruption is detected when keys are out of order, are malformed or point to another item's row.
 //!
-//! Not promised: that an entry which vanished from the index is noticed here. It is missing from
-//! the leaves, so peers send the item again, and the old row stays in the table unused. Looking for
-//! such rows would take a read of the whole table and a search of the index for each row, twice the
-//! cost of the walk.
+//! Not guaranteed: detection of lost index entries. Such an item is missing from the Merkle leaves,
+//! so anti-entropy restores it and the old row is orphaned. Finding orphans would need a full table
+//! scan with an index lookup per row, twice the cost of this scan.
 
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
@@ -26,12 +24,12 @@ use crate::sqlite::unfiled::Unfiled;
 use crate::sqlite::writing::change::set_bytes;
 use crate::sqlite::{Shared, file_of};
 
-/// About how many bytes of rows one derivation reads at most, since writers wait for it. A thousand
-/// rows of 900 bytes take some 4 ms of a processor; from a cold disk this much takes some tens of
-/// milliseconds.
+/// Approximate limit on the row bytes read per Merkle tree rebuild request, which blocks the
+/// writer. A thousand 900-byte rows take about 4 ms of CPU time; a full batch takes tens of
+/// milliseconds with a cold cache.
 const MAX_DERIVE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Walks through one partition.
+/// Executes multi-row reads on one partition.
 pub struct Walk<'c> {
     pub(super) connection: &'c Connection,
     pub(super) shared: &'c Shared,
@@ -39,21 +37,21 @@ pub struct Walk<'c> {
     row: CachedStatement<'c>,
 }
 
-/// Where a row lies.
+/// A row's id in the `items` table, and where that id was found.
 #[derive(Clone, Copy)]
 pub(super) struct Spot {
     id: i64,
-    /// Whether the index has this place. Otherwise the place was known before the snapshot was
-    /// taken, and the row may have been removed since.
+    /// Whether the id came from the on-disk key index. Otherwise it was read from memory before the
+    /// snapshot was opened, and the row may have been deleted since.
     filed: bool,
 }
 
-/// What a walk finds at a row's place.
+/// The result of reading a row by id during a scan.
 pub(super) enum Found<T> {
     Row(T),
-    /// A row that cannot be read.
+    /// The row is corrupt or otherwise cannot be decoded.
     Damaged,
-    /// No row. This is no damage.
+    /// The row was deleted concurrently, which is not an error.
     Gone,
 }
 
@@ -66,8 +64,8 @@ impl<T> Found<T> {
     }
 }
 
-/// The query for the places of a range in this order, and the key that it asks with. It goes on
-/// behind the range, so the caller has to stop there.
+/// Returns the SQL and start key for scanning `range` in the key index. The query has no end bound,
+/// so the caller must stop at the end of the range.
 fn places_of(range: &KeyRange, reverse: bool) -> (&'static str, &[u8]) {
     match (reverse, range.until()) {
         (false, _) => (
@@ -85,8 +83,8 @@ fn places_of(range: &KeyRange, reverse: bool) -> (&'static str, &[u8]) {
 }
 
 impl<'c> Walk<'c> {
-    /// Walks on this connection to the partition's file, on which no snapshot may be open. Each
-    /// call sees the rows at one moment.
+    /// Creates a scanner on a connection to the partition's file. The connection must not have an
+    /// open transaction, because each read opens its own snapshot.
     pub fn new(
         connection: &'c Connection,
         shared: &'c Shared,
@@ -109,9 +107,9 @@ impl<'c> Walk<'c> {
         &self.shared.unfiled[file_of(self.partition, self.shared.files()) as usize]
     }
 
-    /// Visits the items of this range until the visitor breaks, and returns whether it came to the
-    /// end. An item at which the visitor breaks is not done. The visitor breaks at the latest when
-    /// it is shown one more than `limit`.
+    /// Calls `visit` for each key in `range`. Returns true at the end of the range, or false if
+    /// `visit` breaks, leaving that key unprocessed. `visit` must break no later than at key number
+    /// `limit + 1`.
     pub(super) fn entries(
         &mut self,
         range: &KeyRange,
@@ -123,8 +121,8 @@ impl<'c> Walk<'c> {
             false => one < other,
             true => one > other,
         };
-        // This is read before the snapshot is taken, see unfiled.rs. Rows that are filed in between
-        // are in both.
+        // Collect the unindexed rows before opening the snapshot. A row indexed in between then
+        // appears in both sources instead of in neither.
         let limit = limit.saturating_add(1);
         let unfiled = self.unfiled().of(self.partition, range, reverse, limit);
         let mut unfiled = unfiled.into_iter().peekable();
@@ -173,7 +171,7 @@ impl<'c> Walk<'c> {
         Ok(true)
     }
 
-    /// Reads the row at this place.
+    /// Reads and parses the row at `location`, recording any corruption.
     pub(super) fn at<T>(
         &mut self,
         spot: Spot,
@@ -212,8 +210,8 @@ impl<'c> Walk<'c> {
         Ok(Found::Damaged)
     }
 
-    /// Finds out whether a row with a wrong checksum is that of another item. If so, the index is
-    /// damaged.
+    /// Checks whether a row with a bad checksum belongs to another item. If so, the key index is
+    /// corrupt and the file is marked as suspect.
     fn compare_key(&self, id: i64, key: &ItemKey) -> rusqlite::Result<()> {
         let named = self
             .connection
@@ -226,7 +224,7 @@ impl<'c> Walk<'c> {
         Ok(())
     }
 
-    /// The leaf of a row and the row's size; none where there is no row.
+    /// Returns a row's Merkle leaf and size in bytes, or `None` if the row was deleted.
     fn leaf(&mut self, spot: Spot, key: ItemKey) -> rusqlite::Result<Option<(Leaf, usize)>> {
         let found = self
             .at(spot, &key, |bytes| row::skim(&key, bytes).map(|skimmed| (skimmed, bytes.len())))?;
@@ -243,7 +241,8 @@ impl<'c> Walk<'c> {
         Ok(Some((leaf, skimmed.map_or(0, |(_, bytes)| bytes))))
     }
 
-    /// See `StoreRequest::Derive`.
+    /// Returns the Merkle leaves of up to `limit` rows following `after`, for rebuilding the
+    /// partition's tree.
     pub fn derive(
         &mut self,
         after: Option<&ItemKey>,
@@ -265,7 +264,7 @@ impl<'c> Walk<'c> {
         Ok(StoreReply::Leaves { leaves, done })
     }
 
-    /// See `StoreRequest::Leaves`.
+    /// Returns up to `limit` Merkle leaves from the given buckets, omitting corrupt rows.
     pub fn leaves(
         &mut self,
         buckets: &[u32],
@@ -273,7 +272,7 @@ impl<'c> Walk<'c> {
         limit: usize,
     ) -> rusqlite::Result<StoreReply> {
         let mut leaves = Vec::new();
-        // Peers choose the buckets, so some may not exist.
+        // The bucket numbers come from a peer, so ignore any that are out of range.
         let wanted: BTreeSet<u32> = buckets.iter().copied().filter(|b| *b < width).collect();
         if wanted.is_empty() {
             return Ok(StoreReply::Leaves { leaves, done: true });
@@ -292,13 +291,13 @@ impl<'c> Walk<'c> {
         Ok(StoreReply::Leaves { leaves, done })
     }
 
-    /// See `StoreRequest::Scan`.
+    /// Executes a range scan. Corrupt rows are skipped unless the scan is gapless.
     pub fn scan(&mut self, scan: &Scan) -> rusqlite::Result<Stored> {
         if scan.gapless {
             return self.stretch(scan);
         }
         let (mut rows, mut live, mut bytes) = (Vec::new(), 0, 0);
-        // Rows that are left out do not count towards the limit.
+        // Skipped rows do not count toward the limit, so the number of visited keys is unbounded.
         let limit = usize::MAX;
         let done = self.entries(&scan.range, scan.reverse, limit, |walk, spot, key| {
             if scan.is_full(rows.len(), live, bytes) {
@@ -315,12 +314,12 @@ impl<'c> Walk<'c> {
         Ok(Ok(StoreReply::Rows { rows, done }))
     }
 
-    /// A scan that leaves no row out.
+    /// Executes a range scan that stops at the first corrupt row instead of skipping it.
     fn stretch(&mut self, scan: &Scan) -> rusqlite::Result<Stored> {
         let (mut rows, mut live, mut bytes, mut shown) = (Vec::new(), 0, 0, 0);
         let mut damaged = None;
         let limit = scan.max_rows.max(1);
-        // Items outside the wanted buckets do not count towards the limit.
+        // Items outside the requested Merkle buckets do not count toward the limit.
         let most = if scan.buckets.is_some() { usize::MAX } else { limit };
         let is_wanted = |key: &ItemKey| {
             let buckets = scan.buckets.as_ref();
@@ -363,13 +362,15 @@ impl<'c> Walk<'c> {
         })?;
         Ok(match damaged {
             Some(key) if rows.is_empty() => Err(StoreError::Corrupt(format!("{key:?}"))),
-            // All items that the walk met were removed meanwhile.
+            // Every visited row was deleted concurrently, so the scan made no progress and must be
+            // retried.
             None if rows.is_empty() && !done => Err(StoreError::Overloaded),
             _ => Ok(StoreReply::Stretch(scan::Rows { rows, done })),
         })
     }
 
-    /// See `StoreRequest::ReadMany`.
+    /// Reads the rows for `keys` from one snapshot, up to about `max_bytes`. Omits missing and
+    /// corrupt rows.
     pub fn read_many(
         &mut self,
         keys: &[ItemKey],

@@ -1,15 +1,16 @@
-//! What strict groups remember of requests.
+//! The deduplication table of the Raft groups: stored responses by request id.
 //!
-//! Each transaction writes the answers that it keeps into one row, and memory knows which row a
-//! request's answer is in: names come in any order, and a row or an index entry for each would cost
-//! as much as the item. So a request that was never answered, as nearly all are, costs a look into
-//! memory.
+//! Request ids are unordered, so a row or index entry per response would cost as much as writing
+//! the item. Instead, each transaction packs its responses into one row, and an in-memory index
+//! maps request ids to rows. Checking a new request, the common case, needs only a memory lookup.
 //!
-//! Promises: what a reader finds belongs to the state of the items that it saw before it looked
-//! here, or to a later one; each answer takes some 30 bytes of memory and 50 on the disk, and each row
-//! 50 of memory; with every row that is written two older ones are looked through, if groups have
-//! forgotten something since they last were, and forgotten answers go, so that there are at most twice as
-//! many as are remembered. While a row is damaged, nobody is told that a request was never answered.
+//! Guarantees:
+//! - A lookup is at least as recent as any item that the reader has read before it.
+//! - Each response takes about 30 bytes of memory and 50 bytes on disk, plus 50 bytes of memory per
+//!   row.
+//! - After responses expire, each new row triggers garbage collection of two old rows, so the table
+//!   is at most twice its live size.
+//! - While any row is corrupt, no request is reported as new.
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::BuildHasher;
@@ -27,45 +28,48 @@ use crate::protocol::strict::request::Name;
 use crate::row::Damage;
 use crate::sqlite::writing::tools::Statements;
 
-/// How many answers one row holds: reading one reads all of them.
+/// Maximum number of responses packed into one row. A lookup decodes the entire row.
 const MAX_TOGETHER: usize = 128;
-/// How many rows later all answers must be forgotten until a damaged row is given up: its own are
-/// older.
+/// A corrupt row is deleted once a row at least this many ids later has fully expired, which
+/// implies that its own responses have expired too.
 const OUTLIVED: i64 = 64;
-/// How many bytes of rows a page reads, which have answers of other groups, too. Its snapshot holds
-/// back checkpoints; but each page costs whoever copies it a sync, so short rows must not make it short.
+/// Maximum row bytes read per snapshot page, including other groups' responses. A long read delays
+/// WAL checkpoints, but each page costs the receiver an fsync, so the limit is in bytes rather than
+/// rows.
 const PAGE_READS_BYTES: usize = 2 << 20;
-/// Among how many rows a page looks for those of its group. The writer waits meanwhile.
+/// Maximum number of in-memory index entries examined per snapshot page. The lock held meanwhile
+/// blocks the writer.
 const PAGE_SPANS_ROWS: usize = 32_768;
 
-/// Groups of which a row may have answers. Each has a bit, which it shares with others.
+/// Bitmap of the Raft groups that may have responses in a row. Groups share bits, modulo 128.
 type GroupBits = u128;
 
 fn bit(group: Partition) -> GroupBits {
     1 << (group.0 % GroupBits::BITS)
 }
 
-/// The answers of one row.
+/// The responses packed into one row of the deduplication table, each with its Raft group.
 type Together = Vec<(Partition, Answer)>;
 
 #[derive(Default)]
 struct Places {
-    /// Since when each group remembers requests, by the time when they were first sent. Every group
-    /// of the file is here.
+    /// Expiry cutoff of each Raft group: responses to requests first sent earlier have expired. Has
+    /// an entry for every group in the file.
     since_us: BTreeMap<Partition, u64>,
-    /// How often that changed.
+    /// Number of times that the expiry cutoffs have been updated.
     changes: u64,
-    /// The row of each answer, by the hash of group and name.
+    /// The row id of each stored response, by hash of Raft group and request id.
     rows: HashMap<u64, i64>,
-    /// Other rows of answers with the same hash: mostly older answers to the same request.
+    /// Additional row ids for the same hash, usually earlier responses to the same request.
     more: BTreeMap<u64, Vec<i64>>,
-    /// The groups of each row, so that a copy of one group does not read the rows of all.
+    /// The Raft groups present in each row, so that a snapshot of one group can skip unrelated
+    /// rows.
     groups: BTreeMap<i64, GroupBits>,
-    /// The rows that cannot be read.
+    /// The rows that failed to decode, with their errors.
     damaged: BTreeMap<i64, StoreError>,
 }
 
-/// Where the answers of a file lie. Only the file's writer changes it.
+/// In-memory index of the on-disk request deduplication table. Only the writer thread modifies it.
 #[derive(Default)]
 pub struct Answers {
     hasher: RandomState,
@@ -107,7 +111,8 @@ impl Places {
         }
     }
 
-    /// Notes a row's groups. Its number may have been that of a row which was rolled back.
+    /// Records which Raft groups a row contains. The bits are merged, because a row id can be
+    /// reused after a rollback.
     fn add_row(&mut self, row: i64, together: &[(Partition, Answer)]) {
         let bits = together.iter().fold(0, |all, (group, _)| all | bit(*group));
         *self.groups.entry(row).or_default() |= bits;
@@ -118,7 +123,8 @@ impl Places {
         self.damaged.remove(&row);
     }
 
-    /// The next rows that may have answers of a group, and the row after which there may be more.
+    /// Returns the next row ids that may contain the group's responses, and the row id to resume
+    /// after, or `None` at the end.
     fn rows_of(&self, group: Partition, after: i64) -> (Vec<i64>, Option<i64>) {
         let later = self.groups.range((Bound::Excluded(after), Bound::Unbounded));
         let mut rows = Vec::new();
@@ -152,7 +158,7 @@ impl Answers {
         self.hasher.hash_one((group, name))
     }
 
-    /// Reads where all answers are.
+    /// Builds the in-memory index by reading the entire deduplication table.
     pub fn load(&self, connection: &Connection) -> rusqlite::Result<()> {
         let mut select = connection.prepare("SELECT id, answers FROM answers ORDER BY id")?;
         let mut rows = select.query([])?;
@@ -177,7 +183,8 @@ impl Answers {
         Ok(())
     }
 
-    /// Whether rows cannot be read that other members have as well.
+    /// Returns true if there are unreadable rows and all of them are corrupt, as opposed to written
+    /// by a newer release.
     pub fn are_damaged(&self) -> bool {
         let places = self.read();
         let mut damaged = places.damaged.values();
@@ -185,7 +192,7 @@ impl Answers {
         !places.damaged.is_empty() && damaged.all(is_lost)
     }
 
-    /// Deletes the rows that cannot be read: the groups get the answers from others.
+    /// Deletes the unreadable rows. The Raft groups then fetch the responses from other members.
     pub fn let_go_of_damaged(&self, connection: &Connection) -> rusqlite::Result<()> {
         let damaged = std::mem::take(&mut self.write().damaged);
         for row in damaged.into_keys() {
@@ -195,7 +202,7 @@ impl Answers {
         Ok(())
     }
 
-    /// Notes since when groups remember requests, once that is committed.
+    /// Updates the response expiry cutoffs of the given Raft groups. Call it after the commit.
     pub fn remember_since(&self, groups: Vec<(Partition, u64)>) {
         if !groups.is_empty() {
             let mut places = self.write();
@@ -204,12 +211,13 @@ impl Answers {
         }
     }
 
-    /// Whether the file has this group.
+    /// Returns whether the store contains the Raft group.
     pub fn knows(&self, group: Partition) -> bool {
         self.read().since_us.contains_key(&group)
     }
 
-    /// Whether the file has this group, and certainly no answer to this request.
+    /// Returns true if the Raft group exists and the in-memory index proves that it has no response
+    /// for this request id.
     pub fn rule_out(&self, group: Partition, name: Name) -> bool {
         let places = self.read();
         places.since_us.contains_key(&group)
@@ -217,7 +225,8 @@ impl Answers {
             && !places.rows.contains_key(&self.hash(group, name))
     }
 
-    /// The answer to a request. The reader has to read the item before: see the top of the file.
+    /// Returns the stored response for a request id, or `None` if there is none or it has expired.
+    /// Read the item first, so that this result is at least as recent.
     pub fn find(
         &self,
         connection: &Connection,
@@ -236,7 +245,7 @@ impl Answers {
         };
         let mut select = connection.prepare_cached("SELECT answers FROM answers WHERE id = ?1")?;
         for row in rows {
-            // A row that is not there was not committed when the reader began, or is forgotten.
+            // A missing row was either committed after this reader's snapshot or garbage-collected.
             let mut found = select.query([row])?;
             let Some(found) = found.next()? else { continue };
             let together: Together = match decode(&about(row), found.get_ref(0)?.as_blob()?) {
@@ -253,11 +262,12 @@ impl Answers {
     }
 }
 
-/// Some answers, and the row after which the next ones begin.
+/// A page of stored responses, and the row id to resume after (`None` at the end).
 type Part = (Vec<Answer>, Option<i64>);
 
 impl Answers {
-    /// Reads answers of a group in the rows after this one, until it has about `max_bytes` of them.
+    /// Reads about `max_bytes` of a Raft group's unexpired responses from the rows following
+    /// `after`.
     pub fn page(
         &self,
         connection: &Connection,
@@ -270,7 +280,7 @@ impl Answers {
         let (rows, next) = self.read().rows_of(group, after);
         let (mut answers, mut seen_bytes, mut taken_bytes) = (Vec::new(), 0, 0);
         for row in rows {
-            // A row that is not there is newer than the page has to be, or forgotten.
+            // A missing row was either committed after this page's snapshot or garbage-collected.
             let mut found = select.query([row])?;
             let Some(found) = found.next()? else { continue };
             let bytes = found.get_ref(0)?.as_blob()?;
@@ -293,33 +303,34 @@ impl Answers {
     }
 }
 
-/// The writer's part.
+/// Writer-side state for appending to and garbage-collecting the deduplication table.
 #[derive(Debug, Default)]
 pub struct AnswerWriter {
     next_row: i64,
     round: Option<Round>,
-    /// How often groups had forgotten something when the last round began.
+    /// The number of expiry cutoff updates when the last garbage collection pass started.
     changes: u64,
 }
 
-/// A walk through the rows, from the oldest on, in which forgotten answers go.
+/// Progress of a garbage collection pass that removes expired responses, oldest row first.
 #[derive(Debug, Default)]
 pub struct Round {
-    /// Rows up to this one were looked through.
+    /// Id of the last row that this garbage collection pass has visited.
     looked_at: i64,
-    /// A damaged row that was met.
+    /// Id of the first corrupt row found and not yet deleted by this garbage collection pass.
     damaged_at: Option<i64>,
 }
 
 impl AnswerWriter {
-    /// Continues after the last row of the file.
+    /// Creates a writer that appends after the last row of the deduplication table.
     pub fn new(connection: &Connection) -> rusqlite::Result<Self> {
         let last: Option<i64> =
             connection.query_row("SELECT max(id) FROM answers", [], |row| row.get(0))?;
         Ok(AnswerWriter { next_row: last.unwrap_or_default() + 1, ..AnswerWriter::default() })
     }
 
-    /// Writes answers, and deletes some that are forgotten.
+    /// Appends responses to the deduplication table, and incrementally garbage-collects expired
+    /// ones.
     pub fn keep(
         &mut self,
         statements: &mut Statements<'_>,
@@ -333,7 +344,7 @@ impl AnswerWriter {
             let insert = statements.insert_answers.get()?;
             insert.execute((row, &buffer[..]))?;
             self.next_row += 1;
-            // Readers must know the row when the commit shows it to them.
+            // Index the row before the commit makes it visible to readers.
             let mut known = places.write();
             known.add_row(row, together);
             for (group, answer) in together {
@@ -344,7 +355,7 @@ impl AnswerWriter {
                 self.round = Some(Round::default());
             }
             drop(known);
-            // With one for each new row, the end of the round would stay as far away as it is.
+            // Collect two old rows per new row. With only one, the pass would never catch up.
             for _ in 0..2 {
                 if let Some(round) = &mut self.round
                     && !round.look_through(statements, places, buffer)?
@@ -358,8 +369,8 @@ impl AnswerWriter {
 }
 
 impl Round {
-    /// Deletes what is forgotten of the next row. If that is little, it stays until the next round.
-    /// Returns false at the end of this one.
+    /// Removes the expired responses from the next row, if more than half have expired. Returns
+    /// false at the end of the table.
     pub fn look_through(
         &mut self,
         statements: &mut Statements<'_>,

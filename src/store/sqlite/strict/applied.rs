@@ -1,11 +1,12 @@
-//! How far each group has applied its log, which nearly every transaction changes for some groups.
+//! Persists the applied log index of each Raft group. Nearly every transaction advances it for some
+//! groups.
 //!
-//! A row of the table `applied` is about a *block* of groups. Writing each block that has such a group
-//! would mean writing nearly all of them each time. So a transaction writes one row, with the groups
-//! that moved on *recently*, and their blocks only when that row is full.
+//! Each row of the `applied` table covers a *block* of groups. Updating blocks directly would
+//! rewrite almost all of them in every transaction. Instead, a transaction writes one row of
+//! *recently* advanced groups, and flushes it to the blocks only when it is full.
 //!
-//! Promises: what the row of recent groups says of a group holds; of any other group, what its block
-//! says.
+//! Invariant: a group's entry in the row of recent groups takes precedence over its entry in its
+//! block.
 
 use std::collections::BTreeMap;
 
@@ -18,34 +19,36 @@ use crate::protocol::strict::entry::{Index, Term};
 use crate::row::Damage;
 use crate::strict::Group;
 
-/// How many groups share a row at most: some hundred bytes, which cost less than a statement.
+/// Number of Raft groups per row. Writing a few hundred bytes costs less than running another
+/// statement.
 const BLOCK: u32 = 64;
 
-/// The number of the row of recent groups, which is above that of every block.
+/// Row id for the recently advanced Raft groups. Sorts after every block.
 const RECENT: u32 = u32::MAX;
 
-/// How far a group has come.
+/// A Raft group's last applied log entry and version offset.
 #[derive(Clone, Copy, Debug)]
 pub struct Reached {
-    /// The last entry that it has applied,
+    /// Index and term of the last applied log entry.
     pub entry: (Index, Term),
-    /// and its offset after that, which each entry with several writes raises. That in the group's own
-    /// row holds if it is higher.
+    /// Difference between item versions and log indexes, which grows with each multi-write entry.
+    /// The value in the group's metadata row takes precedence if it is higher.
     pub offset: u64,
 }
 
 impl Reached {
-    /// How far this group has come.
+    /// Returns the Raft group's current applied position.
     pub fn of(group: &Group) -> Self {
         Reached { entry: group.state.applied, offset: group.state.offset }
     }
 }
 
-/// What a row holds, in the order of the groups.
+/// One row of the `applied` table: the applied positions of several Raft groups, sorted by group.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Row {
     entries: Vec<(Partition, (Index, Term))>,
-    /// A row may end before these, which then are 0.
+    /// The version offset of each group in `entries`. Rows that omit this field decode with all
+    /// offsets 0.
     offsets: Vec<u64>,
 }
 
@@ -75,17 +78,17 @@ impl Row {
     }
 }
 
-/// The rows as they are to be written. Memory has all of them, since the groups lie all over it, and
-/// looking at each would cost more than writing the row.
+/// In-memory copy of the `applied` table. Collecting the positions from the individual groups would
+/// cost more in CPU cache misses than writing the row.
 #[derive(Debug, Default)]
 pub struct Progress {
     blocks: BTreeMap<u32, Row>,
-    /// The groups whose blocks are behind on the disk.
+    /// The Raft groups whose applied index is newer than in their on-disk block.
     recent: Row,
 }
 
 impl Progress {
-    /// How far a group has come; none if it has applied nothing.
+    /// Returns a Raft group's applied position, or `None` if it has not applied any entry.
     pub fn of(&self, group: Partition) -> Option<Reached> {
         let mut groups = self.blocks.get(&(group.0 / BLOCK))?.groups();
         groups.find_map(|(other, reached)| (other == group).then_some(reached))
@@ -96,7 +99,7 @@ impl Progress {
         block.set(group, reached);
     }
 
-    /// Writes how far these groups have come.
+    /// Persists the new applied positions of the given Raft groups.
     pub fn note(
         &mut self,
         connection: &Connection,
@@ -125,7 +128,7 @@ impl Progress {
     }
 }
 
-/// Reads all rows.
+/// Loads the applied positions of all Raft groups.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<Progress, Damage>> {
     let mut progress = Progress::default();
     let mut select = connection.prepare("SELECT block, places FROM applied ORDER BY block")?;
@@ -146,7 +149,8 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Progress, Damage
     Ok(Ok(progress))
 }
 
-/// How far a group has come in the snapshot of this connection; none if it has applied nothing.
+/// Reads a Raft group's applied position from the connection's snapshot. Returns `None` if it has
+/// not applied any entry.
 pub fn read(
     connection: &Connection,
     group: Partition,

@@ -1,12 +1,11 @@
-//! The stored form of what strict tables keep.
+//! On-disk encoding of strict-table data.
 //!
-//! Layout: the [format version](format) in one byte, a CRC32C in four (little endian), and the value
-//! in postcard. The checksum covers what the value is about (an item, or an entry's place), the
-//! version, and the value. So a value that was stored in another's place is damaged, too.
+//! Layout: a one-byte [format version](format), a four-byte little-endian CRC32C, and the
+//! postcard-encoded value. The checksum covers a context (the item key or log position), the
+//! version and the value, so it also detects a value stored under the wrong key.
 //!
-//! Promises: those of rows (`causality/format/row.rs`): every version that was ever written stays
-//! readable, a value is written in the oldest version that can express it, and one of a newer
-//! release is not damaged.
+//! Guarantees: every version ever written stays readable. A value is written in the oldest version
+//! that can represent it. A value from a newer release is not reported as corrupt.
 
 use std::sync::Arc;
 
@@ -19,9 +18,9 @@ use crate::protocol::id::ItemKey;
 use crate::protocol::strict::request::{Item, Version};
 use crate::row::Damage;
 
-/// The format version that brought strict tables.
+/// The format version that introduced strict tables.
 const FIRST: u32 = 5;
-/// Where the value begins.
+/// Size of the header: format version and checksum.
 const HEADER_BYTES: usize = 5;
 
 fn checksum(about: &[u8], version: u8, value: &[u8]) -> u32 {
@@ -30,7 +29,8 @@ fn checksum(about: &[u8], version: u8, value: &[u8]) -> u32 {
     crc32c::crc32c_append(sum, value)
 }
 
-/// Writes a value into `buffer`, and replaces the old content.
+/// Encodes a value with its header, replacing the contents of `buffer`. `context` is checksummed
+/// but not stored.
 pub fn encode<T: Serialize>(about: &[u8], value: &T, buffer: &mut Vec<u8>) {
     let mut version = FIRST;
     loop {
@@ -49,7 +49,7 @@ pub fn encode<T: Serialize>(about: &[u8], value: &T, buffer: &mut Vec<u8>) {
     buffer[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
 }
 
-/// Reads a value that [`encode`] wrote.
+/// Verifies the checksum and decodes a value written by [`encode`] with the same `context`.
 pub fn decode<T: DeserializeOwned>(about: &[u8], bytes: &[u8]) -> Result<T, Damage> {
     let Some((&[version, a, b, c, d], value)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
         return Err(Damage::Short(bytes.len()));
@@ -66,7 +66,7 @@ pub fn decode<T: DeserializeOwned>(about: &[u8], bytes: &[u8]) -> Result<T, Dama
     }
 }
 
-/// An item as its row has it: [`Item`] with the value at the end.
+/// On-disk field order of an [`Item`], with the value last.
 #[derive(Serialize)]
 struct Stored<'a> {
     version: Version,
@@ -87,7 +87,7 @@ struct Found {
     value: Bytes,
 }
 
-/// Writes the row of an item.
+/// Encodes a strict-table item into `buffer`, with a checksum that also covers its key.
 pub fn encode_item(key: &ItemKey, item: &Item, buffer: &mut Vec<u8>) {
     let stored = Stored {
         version: item.version,
@@ -100,7 +100,7 @@ pub fn encode_item(key: &ItemKey, item: &Item, buffer: &mut Vec<u8>) {
     encode(key.as_bytes(), &stored, buffer);
 }
 
-/// Reads the row of the item `key`.
+/// Decodes the stored row of the strict-table item `key`.
 pub fn decode_item(key: &ItemKey, bytes: &[u8]) -> Result<Item, Damage> {
     let found: Found = decode(key.as_bytes(), bytes)?;
     Ok(Item {

@@ -1,7 +1,7 @@
-//! Changes of strict groups, as a part of a writer's transaction.
+//! Executes the writes of Raft groups inside the writer's transaction.
 //!
-//! Promises: a change that does not fit its group is refused alone; an item that several entries of
-//! a transaction change is written once.
+//! Guarantees: a write that is invalid for its group is rejected without failing the rest of the
+//! batch. An item modified by several log entries in one transaction is written only once.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,7 +28,7 @@ use crate::sqlite::unfiled::{Entry as Unfiling, Unfiled};
 use crate::sqlite::writing::tools::Tools;
 use crate::strict::{Group, size_bytes, unknown};
 
-/// A change for the writer of a strict file.
+/// A write queued for the strict store's writer thread.
 pub enum StrictChange {
     Note {
         founding: Bytes,
@@ -37,18 +37,18 @@ pub enum StrictChange {
     },
     Commit {
         commit: Commit,
-        /// About how many bytes its entries take. This is asked several times, and entries lie all
-        /// over the memory.
+        /// Approximate size of the commit. Cached because it is needed several times and summing
+        /// the entries is slow.
         bytes: usize,
     },
-    /// Forgets old notes of changed items.
+    /// Deletes change records that are past their retention period.
     Age(Retention),
-    /// Deletes some of what no group needs any more, see cleaning.rs.
+    /// Runs one step of garbage collection of expired responses and orphaned change records.
     Clean,
 }
 
 impl StrictChange {
-    /// A change that makes this commit.
+    /// Wraps a Raft group's commit and computes its size.
     pub fn commit(commit: Commit) -> Self {
         let entries = commit.append.iter().chain(&commit.apply);
         let bytes: usize = entries.map(|entry| size_bytes(entry)).sum();
@@ -57,7 +57,7 @@ impl StrictChange {
         StrictChange::Commit { commit, bytes }
     }
 
-    /// About how many bytes the change takes in memory.
+    /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         match self {
             StrictChange::Note { founding, groups, .. } => founding.len() + groups.len() * 200,
@@ -67,8 +67,8 @@ impl StrictChange {
         }
     }
 
-    /// Whether it adds values, for which there may be no room. Values that are in the log are
-    /// applied in any case, or the log could never get shorter.
+    /// Returns whether the write adds values and may therefore be rejected on a nearly full disk.
+    /// Applying logged entries is always allowed, or the log could never be compacted.
     pub fn brings_values(&self) -> bool {
         let StrictChange::Commit { commit, .. } = self else {
             return false;
@@ -81,7 +81,7 @@ impl StrictChange {
         commit.append.iter().any(is_put) || copied.is_some_and(|copied| !copied.items.is_empty())
     }
 
-    /// Whether its answer may wait for another change.
+    /// Returns whether the write may be delayed to share an fsync with later writes.
     pub fn may_wait(&self) -> bool {
         match self {
             StrictChange::Commit { commit, .. } => commit.may_wait,
@@ -91,7 +91,7 @@ impl StrictChange {
     }
 }
 
-/// About how many bytes of memory this takes.
+/// Returns the approximate size of a snapshot chunk in memory.
 fn copied_bytes(copied: &Copied) -> usize {
     let items = copied.items.iter();
     let items = items.map(|(key, item)| key.as_bytes().len() + item.value.len() + 200);
@@ -99,19 +99,19 @@ fn copied_bytes(copied: &Copied) -> usize {
     items.sum::<usize>() + 100 * others
 }
 
-/// What the writer of a strict file keeps from transaction to transaction.
+/// State that the strict store's writer keeps between transactions.
 #[derive(Debug)]
 pub struct Groups {
     pub(super) logs: Logs,
     answers: AnswerWriter,
     ends: Ends,
-    /// The group whose old notes are forgotten next.
+    /// The Raft group at which expiry of change records resumes.
     aged: u32,
     pub(super) cleaning: Cleaning,
 }
 
 impl Groups {
-    /// Reads the state of a file. The inner error says what is damaged.
+    /// Loads the writer's state from the database. The inner error reports corruption.
     pub fn load(connection: &Connection) -> rusqlite::Result<Result<Self, StoreError>> {
         let answers = AnswerWriter::new(connection)?;
         let logs = logs::load(connection)?;
@@ -119,7 +119,8 @@ impl Groups {
         Ok(logs.map(|logs| Groups { logs, answers, ends, aged: 0, cleaning: Cleaning::default() }))
     }
 
-    /// The note of a change, if the group notes those of its table.
+    /// Returns the change record for an applied write, or `None` if the table's change feed is off
+    /// or the update is not a write.
     fn note(&self, group: Partition, fate: &Fate) -> Option<Note> {
         let Fate::Written(write, at) = fate else {
             return None;
@@ -129,18 +130,19 @@ impl Groups {
         Some(Note::of(write, *at))
     }
 
-    /// See [`Logs::lack_answers`].
+    /// Marks all Raft groups as needing their deduplication table from peers. Returns false if any
+    /// group has no peers.
     pub fn lack_answers(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
         self.logs.lack_answers(connection)
     }
 
-    /// Since when each group remembers requests.
+    /// Returns each Raft group's expiry cutoff for deduplicated responses.
     pub fn remember_since(&self) -> Vec<(Partition, u64)> {
         let groups = self.logs.groups.iter();
         groups.map(|(group, kin)| (*group, kin.group.state.forgotten_us)).collect()
     }
 
-    /// All that a node needs when it starts.
+    /// Reads the bootstrap record and the state of all Raft groups for node startup.
     pub fn kept(
         &self,
         connection: &Connection,
@@ -149,7 +151,7 @@ impl Groups {
         self.logs.kept(connection, life)
     }
 
-    /// Reads entries of a log, see [`Logs::read`].
+    /// Reads about `max_bytes` of a group's Raft log starting at `from`, as a store reply.
     pub fn entries(
         &self,
         connection: &Connection,
@@ -162,24 +164,24 @@ impl Groups {
     }
 }
 
-/// What becomes of an item's row.
+/// A pending update of a strict-table item's row.
 enum Fate {
-    /// A write decides it, with this version.
+    /// The row is the result of this write, applied at this item version.
     Written(Arc<Write>, Version),
-    /// It is as another member has it.
+    /// The row is copied from another member's snapshot.
     Copied(Item),
     Gone,
 }
 
 impl Fate {
-    /// What was copied is sound, whatever was there before.
+    /// Marks the row as repaired if it is being replaced from a snapshot.
     fn tell(&self, shared: &Shared, partition: Partition, key: &ItemKey) {
         if let Fate::Copied(_) = self {
             shared.note_mended(partition, key);
         }
     }
 
-    /// The item; none if its row goes.
+    /// Returns the item's new state, or `None` if its row is deleted.
     fn item(&self) -> Option<Item> {
         match self {
             Fate::Written(write, version) => write.made(*version).flatten(),
@@ -189,31 +191,32 @@ impl Fate {
     }
 }
 
-/// What the entries that a transaction applies make of the rows.
+/// The effects of the Raft log entries applied in one transaction, buffered until it commits.
 #[derive(Default)]
 pub struct Applied {
-    /// The last change of each item.
+    /// The latest pending update of each item.
     items: BTreeMap<(Partition, ItemKey), Fate>,
     answers: Vec<(Partition, Answer)>,
-    /// Notes of changes that were copied.
+    /// Change records received in snapshot chunks.
     notes: Vec<(Partition, Vec<Note>)>,
-    /// The groups that applied something, and how far they came, in this order.
+    /// The Raft groups that applied entries, with their new applied positions, in order of
+    /// application.
     moved: Vec<(Partition, Reached)>,
-    /// Groups that were founded, or forgot requests.
+    /// New response expiry cutoffs of Raft groups that were bootstrapped or expired responses.
     pub remember_since: Vec<(Partition, u64)>,
 }
 
-/// What the rows of strict items became.
+/// The strict-table rows that a transaction inserts and deletes.
 #[derive(Default)]
 pub struct Rows {
     pub made: Vec<Unfiling>,
-    /// Rows that go, by their ids.
+    /// Row id, partition and key of each row to delete.
     pub gone: Vec<(i64, Partition, ItemKey)>,
     pub asked_in_vain: bool,
 }
 
 impl Applied {
-    /// Makes a change, but for the rows of items.
+    /// Executes a write. Item updates are buffered until [`StrictBatch::flush`].
     pub fn make(
         &mut self,
         change: &StrictChange,
@@ -267,8 +270,8 @@ impl Applied {
         done
     }
 
-    /// Takes what a commit says of a group, its items and its answers. Returns whether something
-    /// changed that seldom does.
+    /// Applies a commit to the group's state, and buffers its item updates and responses. Returns
+    /// whether the group's metadata row must be rewritten.
     fn apply(&mut self, group: &mut Group, commit: &Commit) -> bool {
         let partition = commit.group;
         let mut is_unsettled = commit.vote.is_some() || commit.copied.is_some();
@@ -305,7 +308,7 @@ impl Applied {
         is_unsettled
     }
 
-    /// Takes over items and answers of another member.
+    /// Buffers the items, responses and change records of a snapshot chunk.
     fn copy(&mut self, group: Partition, copied: &Copied) {
         let gone = copied.gone.iter().map(|key| (key, Fate::Gone));
         let items = copied.items.iter();
@@ -320,7 +323,8 @@ impl Applied {
         }
     }
 
-    /// Notes which items changed, for groups that want this, and takes over copied notes.
+    /// Writes the change records received in snapshots, and new ones for tables that have a change
+    /// feed.
     fn write_notes(&mut self, tools: &Tools<'_>) -> rusqlite::Result<()> {
         let connection = tools.statements.connection;
         for (group, copied) in std::mem::take(&mut self.notes) {
@@ -335,7 +339,7 @@ impl Applied {
         Ok(())
     }
 
-    /// Writes the rows of items, the answers, and how far the groups have come.
+    /// Writes the buffered item rows, change records, deduplicated responses and applied indexes.
     pub fn write(
         &mut self,
         tools: &mut Tools<'_>,
@@ -344,7 +348,7 @@ impl Applied {
     ) -> rusqlite::Result<Rows> {
         let mut rows = Rows::default();
         if self.moved.is_empty() {
-            // No strict group applied anything.
+            // No Raft group applied an entry in this transaction.
             return Ok(rows);
         }
         self.write_notes(tools)?;
@@ -381,7 +385,8 @@ impl Applied {
             if place.is_some() && statements.update.get()?.execute((id, row))? == 1 {
                 continue;
             }
-            // A row that vanished from the table gets its id again.
+            // Insert a new row, or recreate a lost row under the id that the index still has for
+            // it.
             let insert = statements.insert.get()?;
             insert.execute((id, partition.0, key.as_bytes(), row))?;
             if place.is_none() {

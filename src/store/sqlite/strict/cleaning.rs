@@ -1,8 +1,8 @@
-//! Deletes what strict groups do not need any more, and no later write meets: answers that are
-//! forgotten, where nobody writes, and notes of deleted tables.
+//! Garbage-collects strict-table data that regular writes do not clean up: expired responses in an
+//! idle store, and change records of dropped tables.
 //!
-//! Promises: each step takes the writer a millisecond or two; a round goes through all of it, and
-//! changes nothing if nothing has to go.
+//! Guarantees: each step takes the writer a millisecond or two. A pass covers all data, and writes
+//! nothing if there is no garbage.
 
 use rusqlite::{Connection, OptionalExtension};
 
@@ -12,24 +12,27 @@ use super::logs::Logs;
 use crate::protocol::id::{Partition, TableId};
 use crate::sqlite::writing::tools::Statements;
 
-/// How many rows of answers a step looks through.
+/// Number of deduplication table rows examined per garbage collection step.
 const ANSWERS: usize = 8;
-/// In how many groups it looks for notes, and how many it deletes.
+/// Number of (table, Raft group) pairs checked for orphaned change records per garbage collection
+/// step.
 const PLACES: usize = 64;
 const NOTES: u32 = 1_000;
 
-/// How far a round has come.
+/// Progress of the strict store's current garbage collection pass.
 #[derive(Debug, Default)]
 pub struct Cleaning {
     has_begun: bool,
-    /// None once all answers were looked through.
+    /// The pass over the deduplication table, or `None` once it has finished.
     answers: Option<Round>,
-    /// The table and the group whose notes were looked at last; none once all were.
+    /// The last (table, Raft group) checked for orphaned change records, or `None` once all have
+    /// been checked.
     notes: Option<(i64, i64)>,
 }
 
 impl Groups {
-    /// Does the next step of a round. Returns whether there are more.
+    /// Runs one garbage collection step, starting a new pass if necessary. Returns whether more
+    /// steps remain.
     pub fn clean(
         &mut self,
         statements: &mut Statements<'_>,
@@ -59,7 +62,8 @@ impl Groups {
     }
 }
 
-/// Deletes notes that their groups do not keep any more. Returns where to go on; none at the end.
+/// Deletes change records of tables that no longer have a change feed. Returns the cursor to resume
+/// from, or `None` at the end.
 fn forget_notes(
     connection: &Connection,
     logs: &Logs,

@@ -1,9 +1,9 @@
-//! Has changes that may wait share a sync.
+//! Delays deferrable writes so that they share an fsync with later writes.
 //!
-//! A strict write needs two commits: its entry is logged, and applied once a majority has it. The
-//! client is answered before the second, which then goes with the entries that come next, or alone
-//! after [`PATIENCE`]. It is synced in any case: the check for lost commits (files/log.rs) relies on
-//! that.
+//! A strict write needs two local commits: one appends the log entry, and one applies it after a
+//! majority has stored it. The client does not wait for the second, so it is batched with the next
+//! append, or committed alone after [`MAX_COMMIT_DELAY`]. It is always fsynced, because WAL
+//! corruption detection relies on that.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -13,11 +13,12 @@ use crate::sqlite::queue::Queue;
 use crate::sqlite::writing::batch::MAX_BATCH_BYTES;
 use crate::sqlite::writing::writer::{Job, MAX_BATCH};
 
-/// How long changes wait for others. Few syncs are spent on them then, and a node that starts after
-/// a crash has few entries to apply again.
+/// Maximum time that deferrable writes wait for a batch. Long enough to save most fsyncs, and short
+/// enough that few entries must be reapplied after a crash.
 const PATIENCE: Duration = Duration::from_millis(50);
 
-/// Waits for other jobs while all of these may wait.
+/// Adds queued jobs to the batch until one is not deferrable, the batch is full or the maximum
+/// delay has passed.
 pub fn await_company(queue: &Queue<Job>, jobs: &mut VecDeque<Job>) {
     if !jobs.iter().all(|job| job.work.may_wait()) {
         return;

@@ -1,10 +1,7 @@
-//! When items of strict tables end, so that a node finds those that have ended:
+//! Index of strict-table items by expiry time, used to find items whose TTL has passed.
 //!
-//! ```text
-//! ends(id, ends_us)    the rows of items that end, by their ids
-//! ```
-//!
-//! Promises: an item has one entry as long as it ends, and none if it does not.
+//! Invariant: the SQL table `ends` has exactly one entry, keyed by row id, for each item with an
+//! expiry time.
 
 use rusqlite::Connection;
 
@@ -15,10 +12,11 @@ pub const SCHEMA: &str = "
     CREATE INDEX IF NOT EXISTS ends_in_order ON ends(ends_us);
 ";
 
-/// What a writer knows of the table.
+/// Maintains the index of item expiry times on the writer thread.
 #[derive(Debug)]
 pub struct Ends {
-    /// Whether it may have entries. Writes of items that do not end need not look then.
+    /// False if the index is known to be empty, so that writes without a TTL can skip deleting from
+    /// it.
     has_some: bool,
 }
 
@@ -28,7 +26,7 @@ impl Ends {
         Ok(Ends { has_some: connection.query_row(has_some, [], |row| row.get(0))? })
     }
 
-    /// The item of this row ends then, or does not end, or is gone.
+    /// Sets the expiry time of a row. Pass `None` if the item has no TTL or was deleted.
     pub fn set(
         &mut self,
         connection: &Connection,
@@ -37,7 +35,7 @@ impl Ends {
     ) -> rusqlite::Result<()> {
         if let Some(ends_us) = ends_us {
             self.has_some = true;
-            // Later ends than a column can hold are in 292,000 years.
+            // Clamping is harmless: `i64::MAX` microseconds is about 292,000 years.
             let ends_us = i64::try_from(ends_us).unwrap_or(i64::MAX);
             let sql = "INSERT OR REPLACE INTO ends(id, ends_us) VALUES(?1, ?2)";
             connection.prepare_cached(sql)?.execute((id, ends_us))?;
@@ -49,7 +47,7 @@ impl Ends {
     }
 }
 
-/// Which items end next, from this time on, in the order of their ends.
+/// Returns up to `limit` items that expire at or after `from_us`, earliest first.
 pub fn next(
     connection: &Connection,
     from_us: u64,
@@ -66,6 +64,6 @@ pub fn next(
         let key = ItemKey::decode(&key);
         Ok(key.map(|key| (ends_us.unsigned_abs(), Partition(partition), key)))
     })?;
-    // A key that cannot be read belongs to no item that anybody could ask for.
+    // Skip rows with malformed keys, which no client could address.
     rows.filter_map(Result::transpose).collect()
 }

@@ -1,16 +1,16 @@
-//! What the writer of a strict file knows of its groups, and the tables that it has for them:
+//! Stores the Raft logs and metadata of all groups in the strict store:
 //!
 //! ```text
-//! log(id, partition, place, entry)      the entries of all groups, in the order in which they came;
-//!                                       memory knows where those of each group lie
-//! groups(partition, state)              what seldom changes of a group: see `Settled`
-//! applied(block, places)                how far each group has come, see applied.rs
-//! answers(id, answers)                  what groups remember of requests, see answers.rs
-//! notes(…)                              which items changed, see notes.rs
+//! log(id, partition, place, entry)  entries of all groups in arrival order; `place` is the
+//!                                   log index, and row ids are indexed in memory
+//! groups(partition, state)          rarely changing state: see `GroupMetadata`
+//! applied(block, places)            applied index of each group
+//! answers(id, answers)              request deduplication table
+//! notes(…)                          change records
 //! ```
 //!
-//! Items lie in the tables that every file of the store has. Entries that a group does not need any
-//! more are deleted many at a time, since neighbours share pages.
+//! Items use the same tables as in the main store. Compacted log entries are deleted in batches,
+//! because adjacent rows share pages.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -41,22 +41,23 @@ pub const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS answers(id INTEGER PRIMARY KEY, answers BLOB NOT NULL);
 ";
 
-/// Writes an entry.
+/// SQL that inserts one Raft log entry.
 pub const INSERT: &str = "INSERT INTO log(id, partition, place, entry) VALUES(?1, ?2, ?3, ?4)";
 
-/// How many entries are deleted at a time: this takes some milliseconds.
+/// Number of compacted log entries deleted per batch, which takes a few milliseconds.
 const DELETED_TOGETHER: usize = 4_096;
-/// The table is emptied and filled again if at most so many entries stay, with so many bytes. That
-/// costs less than deleting four times as many.
+/// The log table is truncated and rewritten if no more than this many entries are live. That is
+/// cheaper than deleting four times as many rows.
 const MAX_REWRITTEN: usize = DELETED_TOGETHER / 4;
 const MAX_REWRITTEN_BYTES: usize = 2 << 20;
-/// Large entries are deleted sooner: once they have this many bytes.
+/// Once this many bytes of log entries have accumulated, compacted entries are deleted without
+/// waiting for a full batch.
 const MAX_RELEASED_BYTES: usize = 16 << 20;
 
-/// The name of the node's note about the founding, among the file's records.
+/// Key of the node's bootstrap record in the `meta` table.
 const FOUNDING: &str = "founding";
 
-/// What a group's row in `groups` holds.
+/// The rarely changing state of a Raft group, stored in the `groups` table.
 #[derive(Serialize, Deserialize)]
 struct Settled {
     vote: Vote,
@@ -70,20 +71,21 @@ struct Settled {
 }
 
 impl Settled {
-    /// The last entry that the group has applied, and its offset after that.
+    /// Returns the index and term of the last applied entry, and the higher of the two stored
+    /// version offsets.
     fn with(&self, reached: Option<Reached>) -> ((Index, Term), u64) {
         let (entry, offset) = reached.map_or(((0, 0), 0), |it| (it.entry, it.offset));
         (entry, offset.max(self.offset))
     }
 }
 
-/// A group, and where its log lies.
+/// A Raft group's state and the row ids of its log entries.
 #[derive(Debug)]
 pub struct Kin {
     pub group: Group,
-    /// The index of the first entry in `ids`, or of the next entry.
+    /// Log index of the first entry in `row_ids`, or of the next entry if the log is empty.
     pub first: Index,
-    /// The entries' rows.
+    /// The row id of each log entry, in log order.
     ids: VecDeque<i64>,
 }
 
@@ -92,26 +94,26 @@ impl Kin {
         Kin { first: group.state.applied.0 + 1, group, ids: VecDeque::new() }
     }
 
-    /// The index of the last entry.
+    /// Returns the index of the last log entry.
     pub fn last(&self) -> Index {
         self.first + self.ids.len() as Index - 1
     }
 }
 
-/// All groups of a file.
+/// In-memory state and log positions of all Raft groups in the store.
 ///
-/// After a transaction was rolled back this is not true any more, and must be [loaded](load) again.
+/// A rollback makes it stale, so it must then be [reloaded](load).
 #[derive(Debug, Default)]
 pub struct Logs {
     pub groups: BTreeMap<Partition, Kin>,
     pub progress: Progress,
     next_id: i64,
-    /// Rows of entries that nobody needs.
+    /// Row ids of log entries that have been compacted but not deleted yet.
     released: Vec<i64>,
     released_bytes: usize,
 }
 
-/// What an entry's checksum covers besides the entry.
+/// Encodes a log entry's group and index, which its checksum covers.
 fn place(group: Partition, index: Index) -> [u8; 12] {
     let mut place = [0; 12];
     place[..4].copy_from_slice(&group.0.to_le_bytes());
@@ -132,8 +134,8 @@ fn no_log(group: Partition, index: Index) -> StoreError {
     StoreError::Corrupt(format!("entry {index} of the strict group {group} is gone"))
 }
 
-/// Reads what the tables say of the groups, but for the entries themselves. The inner error says
-/// what is damaged.
+/// Loads the metadata and log row ids of all Raft groups, without the entries. The inner error
+/// reports corruption.
 pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError>> {
     let progress = match applied::load(connection)? {
         Ok(loaded) => loaded,
@@ -191,7 +193,7 @@ pub fn load(connection: &Connection) -> rusqlite::Result<Result<Logs, StoreError
     Ok(Ok(logs))
 }
 
-/// Whether any group has other members than this node, as far as this can be read.
+/// Returns whether any Raft group with readable metadata has more than one voter.
 pub fn has_peers(connection: &Connection) -> rusqlite::Result<bool> {
     let mut select = connection.prepare("SELECT partition, state FROM groups")?;
     let mut rows = select.query([])?;
@@ -205,8 +207,8 @@ pub fn has_peers(connection: &Connection) -> rusqlite::Result<bool> {
     Ok(false)
 }
 
-/// What a group is like in the snapshot of this connection; none if the file does not have it. The
-/// inner error says what is damaged.
+/// Reads a Raft group's state from the connection's snapshot, or `None` if the group does not
+/// exist. The inner error reports corruption.
 pub fn state(
     connection: &Connection,
     group: Partition,
@@ -235,7 +237,7 @@ pub fn state(
 }
 
 impl Logs {
-    /// Replaces the note about the founding, and founds groups.
+    /// Replaces the bootstrap record and creates the Raft groups that do not exist yet.
     pub fn found(
         &mut self,
         connection: &Connection,
@@ -258,7 +260,7 @@ impl Logs {
         Ok(())
     }
 
-    /// Writes what seldom changes of a group.
+    /// Writes a Raft group's row in the `groups` table.
     pub fn settle(
         &self,
         connection: &Connection,
@@ -280,8 +282,8 @@ impl Logs {
             .map(drop)
     }
 
-    /// Has all groups get the remembered answers from other members. False if some have none: then
-    /// nothing changes.
+    /// Marks all Raft groups as needing their deduplication table from peers. Returns false,
+    /// without changing anything, if any group has a single voter.
     pub fn lack_answers(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
         if self.groups.values().any(|kin| kin.group.state.members.voters.len() == 1) {
             return Ok(false);
@@ -300,8 +302,8 @@ impl Logs {
         Ok(true)
     }
 
-    /// Writes entries to the log of a group that has them all before, and deletes those that they
-    /// replace.
+    /// Appends entries to a group's log, first truncating any conflicting suffix (Ongaro's thesis,
+    /// §3.5). The log must contain all preceding entries.
     pub fn append(
         &mut self,
         statements: &mut Statements<'_>,
@@ -327,8 +329,9 @@ impl Logs {
         Ok(())
     }
 
-    /// Has the log of a group begin after this entry. With `keeps` it has later entries,
-    /// which stay. What goes is deleted at once, since the log would have a gap otherwise.
+    /// Discards the log up to a snapshot's `index`, and also the later entries unless `keep_suffix`
+    /// is set (Ongaro's thesis, §5.1). Deletes the rows immediately, so that the stored log has no
+    /// gap.
     pub fn begin_after(
         &mut self,
         connection: &Connection,
@@ -352,8 +355,8 @@ impl Logs {
         Ok(())
     }
 
-    /// Releases the entries of a group before this index, and deletes released ones if there are
-    /// enough.
+    /// Compacts a group's applied log entries below `before`. Their rows are deleted once a batch
+    /// has accumulated.
     pub fn trim(
         &mut self,
         connection: &Connection,
@@ -376,9 +379,9 @@ impl Logs {
         Ok(())
     }
 
-    /// Gets rid of all released entries by emptying the table and writing the others again, if these are
-    /// few. Returns whether it did. SQLite writes each page once more from which it deletes a row, but
-    /// none of a table that it empties.
+    /// Removes all compacted entries by truncating the table and reinserting the live ones. Returns
+    /// false if that is not worthwhile. SQLite rewrites each page from which it deletes a row, but
+    /// no page of a truncated table.
     fn rewrite(&mut self, connection: &Connection) -> rusqlite::Result<bool> {
         let count: usize = self.groups.values().map(|kin| kin.ids.len()).sum();
         let is_usual = (DELETED_TOGETHER..2 * DELETED_TOGETHER).contains(&self.released.len());
@@ -390,7 +393,8 @@ impl Logs {
         for (group, kin) in &self.groups {
             for (id, index) in kin.ids.iter().zip(kin.first..) {
                 let found = select.query_row([id], |row| row.get::<_, Vec<u8>>(0));
-                // Whoever reads an entry that is gone is told so.
+                // Skip the rewrite if an entry is missing. The corruption is reported when that
+                // entry is read.
                 let Some(entry) = found.optional()? else {
                     return Ok(false);
                 };
@@ -412,8 +416,8 @@ impl Logs {
         Ok(true)
     }
 
-    /// Deletes the oldest of the released entries. Each group loses its own in their order, so that
-    /// its log has no gap if the process ends here.
+    /// Deletes one batch of compacted log entries, oldest first, so that a crash leaves no gap in
+    /// any group's log.
     fn delete_released(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         self.released_bytes = 0;
         self.released.sort_unstable();
@@ -426,8 +430,8 @@ impl Logs {
         Ok(())
     }
 
-    /// Reads entries of a group from this index on, as many as `max_bytes` hold, but at least one.
-    /// There are none if the log does not reach back to there.
+    /// Reads log entries starting at `from`, up to `max_bytes` but at least one. Returns no entries
+    /// if `from` has been compacted.
     pub fn read(
         &self,
         connection: &Connection,
@@ -464,7 +468,8 @@ impl Logs {
         Ok(Ok(entries))
     }
 
-    /// All that a node needs when it starts.
+    /// Reads the bootstrap record, and each Raft group's state and unapplied entries, for node
+    /// startup.
     pub fn kept(
         &self,
         connection: &Connection,

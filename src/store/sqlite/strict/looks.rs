@@ -1,4 +1,5 @@
-//! What the writer of a strict file is asked besides changes, because it knows where logs lie.
+//! Reads that run on the strict store's writer thread, which owns the in-memory index of the Raft
+//! logs.
 
 use super::ends;
 use crate::protocol::effect::{StoreReply, Stored};
@@ -8,24 +9,24 @@ use crate::protocol::strict::storage::StrictReply;
 use crate::sqlite::Shared;
 use crate::sqlite::writing::tools::Tools;
 
-/// A request that reads logs.
+/// A read executed by the strict store's writer thread, in order with the writes.
 pub enum StrictLook {
     Entries {
         group: Partition,
         from: Index,
         max_bytes: usize,
     },
-    /// Asks which items end next.
+    /// Lists the items that expire next.
     Ends {
         from_us: u64,
         limit: usize,
     },
-    /// Reads all that a node needs when it starts.
+    /// Loads the bootstrap record and all Raft groups for node startup.
     Kept,
 }
 
 impl StrictLook {
-    /// Answers the request.
+    /// Executes the read on the writer's connection.
     pub fn answer(&self, tools: &mut Tools<'_>, shared: &Shared) -> rusqlite::Result<Stored> {
         let connection = tools.statements.connection;
         let groups = match tools.groups()? {

@@ -1,13 +1,13 @@
-//! What a node keeps for strict tables, in a folder of its own.
+//! SQLite storage for strict tables.
 //!
-//! The folder `strict` in the data directory holds a store like the one around it, with one file. It
-//! has tables for the groups' logs beside those of the items ([`logs`], [`answers`], [`notes`]), and syncs
-//! every commit whatever the durability of other tables is. The life of a member is the incarnation
-//! of this store.
+//! The `strict` subdirectory of the data directory holds a nested single-file store. Besides items,
+//! it stores the Raft logs ([`raft_log`]), the deduplication table ([`dedup`]) and change records
+//! ([`change_records`]). It fsyncs every commit regardless of the durability setting. Its
+//! incarnation is the store id of the node's Raft group members.
 //!
-//! Promises, beside those of `strict/storage.rs`: the folder is made when the first note comes, and
-//! until then nothing is written for strict tables; from then on releases that do not know them
-//! refuse the data directory.
+//! Guarantees, in addition to those of the strict storage interface: the subdirectory is created
+//! lazily by the first bootstrap request, and nothing is written for strict tables before that.
+//! From then on, releases without strict tables reject the data directory.
 
 pub mod answers;
 mod applied;
@@ -42,32 +42,32 @@ use crate::protocol::strict::request::Name;
 use crate::protocol::strict::storage::{Commit, Kept, StrictReply, StrictRequest};
 use crate::strict::unknown;
 
-/// How many requests may wait while the folder is made. No group can have many: they are founded by
-/// the first of these requests.
+/// Maximum number of requests queued while the strict store is being created. Few are expected,
+/// because the first of them bootstraps the Raft groups.
 const MAX_WAITING: usize = 1024;
 
-/// Where the strict store lies.
+/// Returns the directory of the nested store for strict tables.
 pub fn folder(data_dir: &Path) -> PathBuf {
     data_dir.join("strict")
 }
 
-/// The strict part of a store.
+/// Handle to the nested store for strict tables, which is created on first use.
 pub struct Strict(Arc<Slot>);
 
 struct Slot {
     options: Options,
-    /// The writer of the surrounding store's first file.
+    /// The write queue of the main store's file 0.
     first: Arc<Queue<Job>>,
     open: OnceLock<Arc<SqliteStore>>,
     state: Mutex<State>,
-    /// Told when the folder is made, or could not be.
+    /// Signaled when creation of the strict store succeeds or fails.
     made: Condvar,
 }
 
 enum State {
-    /// There are no strict tables yet.
+    /// The node has no strict tables yet.
     Nothing,
-    /// The folder is being made for the first of these requests.
+    /// A background thread is creating the strict store. Requests are queued until it finishes.
     Making {
         waiting: Vec<(StrictRequest, Answer)>,
         thread: Option<JoinHandle<()>>,
@@ -76,8 +76,8 @@ enum State {
     Closed,
 }
 
-/// Opens the strict store beside a usual one, if there should be one, and prepares a strict store
-/// itself. `first` is the connection to the first file of the store that is being opened.
+/// For the main store, opens its nested strict store, or returns `None` if there is none. For the
+/// strict store itself, prepares its tables. `first_file` is file 0 of the store being opened.
 pub fn beside(
     first: &Connection,
     answers: &Answers,
@@ -93,14 +93,15 @@ pub fn beside(
     let is_noted = file::schema(first).map_err(sqlite)? >= file::WITH_STRICT_TABLES;
     let store = open(options, is_noted)?;
     if store.is_some() {
-        // The first file may have been replaced since.
+        // Raise the schema version again, in case file 0 was replaced after the strict store was
+        // created.
         file::raise_schema(first, file::WITH_STRICT_TABLES).map_err(sqlite)?;
     }
     Ok(store)
 }
 
-/// Opens the strict store of this data directory if there should be one. `is_noted` says whether
-/// the surrounding store knows of it.
+/// Opens the strict store of a data directory. If there is none, returns `None`, or an error if
+/// `must_exist` is set.
 fn open(options: &Options, is_noted: bool) -> Result<Option<Arc<SqliteStore>>, OpenError> {
     let dir = folder(&options.data_dir);
     let (path, mark) = (file::path(&dir, 0), file::mark_path(&dir, 0));
@@ -122,10 +123,10 @@ fn open_in(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, Ope
     let has_peers = logs::has_peers(&reader).map_err(sqlite)?;
     drop(reader);
     if !has_peers {
-        // Nobody else has these tables, so this is for people to decide.
+        // No other replica has this data, so keep the corrupt store for an operator to handle.
         return Ok(store);
     }
-    // The others take this node in again, and it copies their items.
+    // Replace the corrupt store. The Raft groups will add this node again and send it snapshots.
     store.end(false);
     drop(store);
     repair::mark(&data_dir, 0).map_err(|source| OpenError::io(&data_dir, source))?;
@@ -138,7 +139,8 @@ fn open_at(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, Ope
         Options { data_dir, files: Some(1), durability: Durability::Commit, ..options.clone() },
         Kind::Strict,
     )?;
-    // The groups take care of what was lost: the store has another life.
+    // No rebuild is needed: a replaced store has a new store id, so the Raft groups restore its
+    // data.
     if store.was_replaced()
         && let Err(error) = store.refilled()
     {
@@ -147,20 +149,21 @@ fn open_at(data_dir: PathBuf, options: &Options) -> Result<Arc<SqliteStore>, Ope
     Ok(store)
 }
 
-/// Which store one is.
+/// Distinguishes the main store from the nested store for strict tables.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Kind {
     Usual,
     Strict,
 }
 
-/// Makes the tables of a strict file, and reads what readers have to know of them.
+/// Creates the strict store's tables if necessary, and loads the in-memory index of the
+/// deduplication table.
 fn prepare(connection: &Connection, answers: &Answers) -> rusqlite::Result<()> {
     connection.execute_batch(logs::SCHEMA)?;
     connection.execute_batch(ends::SCHEMA)?;
     connection.execute_batch(notes::SCHEMA)?;
     answers.load(connection)?;
-    // Whoever asks for the groups is told what is damaged.
+    // Corrupt group state is ignored here. It is reported when the Raft groups are loaded.
     if let Ok(mut groups) = Groups::load(connection)? {
         let change = connection.unchecked_transaction()?;
         if answers.are_damaged() && groups.lack_answers(connection)? {
@@ -173,7 +176,7 @@ fn prepare(connection: &Connection, answers: &Answers) -> rusqlite::Result<()> {
 }
 
 impl Strict {
-    /// The part of a store that was opened with these options, and whose first file has this queue.
+    /// Creates the handle. `store` is the strict store if it already exists.
     pub fn new(options: &Options, first: Arc<Queue<Job>>, open: Option<Arc<SqliteStore>>) -> Self {
         let state = match open {
             Some(_) => State::Open,
@@ -188,12 +191,13 @@ impl Strict {
         }))
     }
 
-    /// The strict store, once it is open.
+    /// Returns the strict store, or `None` if it has not been created yet.
     pub fn get(&self) -> Option<&Arc<SqliteStore>> {
         self.0.open.get()
     }
 
-    /// The strict store, if there is one. If it is being made, this waits for it.
+    /// Returns the strict store, blocking while it is being created. Returns `None` if there is
+    /// none.
     pub fn awaited(&self) -> Option<&Arc<SqliteStore>> {
         let state = self.0.state();
         let is_being_made = |state: &mut State| matches!(state, State::Making { .. });
@@ -201,7 +205,7 @@ impl Strict {
         self.get()
     }
 
-    /// Starts a request.
+    /// Submits a request to the strict store. The first bootstrap request creates the store.
     pub fn submit(&self, request: StrictRequest, done: Done) {
         if let Some(store) = self.get() {
             return store.take_strict(request, Answer(Some(done)));
@@ -259,7 +263,7 @@ impl Strict {
         answer.give(Err(error));
     }
 
-    /// All that a node needs when it starts. Blocks.
+    /// Loads the store id, bootstrap record and Raft groups for node startup. Blocks.
     pub fn kept(&self) -> Result<Kept, StoreError> {
         let Some(store) = self.awaited() else {
             return Ok(self.0.nothing());
@@ -267,7 +271,7 @@ impl Strict {
         store.kept_groups()
     }
 
-    /// Ends the strict store as [`SqliteStore::end`] does. The surrounding store still works.
+    /// Shuts down the strict store. The main store keeps running.
     pub fn end(&self, clean: bool) {
         let before = std::mem::replace(&mut *self.0.state(), State::Closed);
         self.0.made.notify_all();
@@ -289,12 +293,12 @@ impl Slot {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a node has that never had strict tables.
+    /// Returns the startup state of a node that has never had strict tables.
     fn nothing(&self) -> Kept {
         Kept { life: self.options.fresh_incarnation, ..Kept::default() }
     }
 
-    /// Makes the strict store on a thread of its own, and hands it the waiting requests.
+    /// Creates the strict store on a background thread, then forwards the pending requests to it.
     fn make(self: Arc<Self>) -> std::io::Result<JoinHandle<()>> {
         let thread = thread::Builder::new().name("store-strict".into());
         thread.spawn(move || match self.made() {
@@ -324,7 +328,8 @@ impl Slot {
             OpenError::Sqlite { source, .. } => file::meaning(source),
             _ => StoreError::Io(error.to_string()),
         })?;
-        // Only now may the directory rely on the folder, and only then may the folder hold anything.
+        // Record the strict store in the main store only after it exists, and before any data is
+        // written to it.
         let (answer, answered) = mpsc::sync_channel(1);
         let done: Done = Box::new(move |reply| drop(answer.send(reply)));
         let job = Job { work: Work::Change(Change::NoteStrictTables), answer: Answer(Some(done)) };
@@ -335,7 +340,7 @@ impl Slot {
         noted.map(|_| store)
     }
 
-    /// Passes on what waits, in its order, until nothing does.
+    /// Forwards pending requests in order until none remain, then marks the store as open.
     fn begin(&self, store: Arc<SqliteStore>) {
         loop {
             let mut state = self.state();
@@ -359,7 +364,7 @@ impl Slot {
     }
 }
 
-/// The requests that read many rows of a group; others come back.
+/// Converts a multi-row read request to a bulk read. Returns any other request unchanged as `Err`.
 fn survey(request: StrictRequest) -> Result<(Partition, Survey), StrictRequest> {
     Ok(match request {
         StrictRequest::Page { group, from, max_bytes } => (group, Survey::Page { from, max_bytes }),
@@ -375,7 +380,7 @@ fn survey(request: StrictRequest) -> Result<(Partition, Survey), StrictRequest> 
 }
 
 impl SqliteStore {
-    /// All that this strict store has for a node that starts. Blocks.
+    /// Loads the store id, bootstrap record and Raft groups through the writer thread. Blocks.
     fn kept_groups(&self) -> Result<Kept, StoreError> {
         let (answer, answered) = mpsc::sync_channel(1);
         let done: Done = Box::new(move |reply| drop(answer.send(reply)));
@@ -387,7 +392,7 @@ impl SqliteStore {
         }
     }
 
-    /// Hands a request to the strict store's threads.
+    /// Queues a strict-table request for the thread that executes it.
     fn take_strict(&self, request: StrictRequest, answer: Answer) {
         let request = match survey(request) {
             Ok((partition, survey)) => {
@@ -420,8 +425,8 @@ impl SqliteStore {
 }
 
 impl Shared {
-    /// Reads an item of a strict table, and what its group remembers of a request. For the item see
-    /// [`Shared::read`].
+    /// Reads a strict-table item, and the stored response for `request_id` if the request was
+    /// already applied. See [`SharedState::read`] for the row id.
     pub fn read_strict(
         &self,
         connection: &Connection,
@@ -433,7 +438,8 @@ impl Shared {
             return Err(unknown(group));
         }
         let item = self.read_row(connection, item, bytes::decode_item)?;
-        // This comes second, see answers.rs.
+        // Read the deduplication table after the item, so that it is at least as recent as the
+        // item.
         let answer = match name.map(|name| self.answers.find(connection, group, name)) {
             None => None,
             Some(found) => found.map_err(|error| self.meaning(0, &error))??,

@@ -1,13 +1,14 @@
-//! Which items of strict tables changed, for groups that note this:
+//! Stores the change records of strict tables that have a change feed:
 //!
 //! ```text
 //! notes(table_id, partition, at, at_us, fate, version, key)
-//!                                       a change, in the order of the group's versions; `version`
-//!                                       is that of the item
 //! ```
 //!
-//! Promises: a note is written by the commit that applies its entry; an item that changed again has
-//! a later note, and the earlier one stays until it is old.
+//! Records are ordered by `at`, the Raft group's version at the change. `fate` is the kind of
+//! change, and `version` is the item's version.
+//!
+//! Guarantees: a record is written in the commit that applies its log entry. A superseded record is
+//! kept until its retention period ends.
 
 use rusqlite::{Connection, Row};
 
@@ -29,11 +30,11 @@ pub const SCHEMA: &str = "
         PRIMARY KEY(table_id, partition, at)) WITHOUT ROWID;
 ";
 
-/// For how long notes stay whose table does not keep changes any more, or is not known yet, in
-/// microseconds: as long as any table may keep them.
+/// Retention of change records whose table is unknown or has no retention setting: the maximum that
+/// a table can configure.
 const LONGEST_US: u64 = 30 * 24 * 3_600 * 1_000_000;
-/// How many groups are looked through at a time, and how many notes of each table in them: this takes
-/// the writer a millisecond or two.
+/// Number of Raft groups checked for expired change records per call, which takes the writer a
+/// millisecond or two.
 const GROUPS: usize = 32;
 const NOTES: u32 = 1_000;
 
@@ -41,7 +42,7 @@ const LIVES: i64 = 0;
 const DELETED: i64 = 1;
 const ENDED: i64 = 2;
 
-/// Writes notes of a group.
+/// Inserts change records for a Raft group.
 pub fn write<'n>(
     connection: &Connection,
     group: Partition,
@@ -70,7 +71,8 @@ pub fn write<'n>(
     Ok(())
 }
 
-/// A note; none if its key cannot be read, so that nobody could ask for the item.
+/// Decodes a change record. Returns `None` if its key is malformed, since no client could address
+/// that item.
 fn read_one(row: &Row<'_>) -> rusqlite::Result<Option<Note>> {
     let number = |column| Ok::<_, rusqlite::Error>(row.get::<_, i64>(column)?.cast_unsigned());
     let fate = match row.get(2)? {
@@ -83,7 +85,8 @@ fn read_one(row: &Row<'_>) -> rusqlite::Result<Option<Note>> {
     Ok(key.map(|key| Note { key, at, at_us, fate }))
 }
 
-/// The first notes of a table in a group after this version, and whether these are all.
+/// Returns up to `limit` change records of a table that follow the given version, and whether the
+/// end was reached.
 pub fn read(
     connection: &Connection,
     group: Partition,
@@ -101,13 +104,13 @@ pub fn read(
     Ok((notes.into_iter().flatten().collect(), is_whole))
 }
 
-/// Where the notes of a group begin among the places that pages count, see `Mark::Answers`: a place
-/// has the id of the table, and the version of the last note.
+/// Snapshot cursors with this bit set refer to change records. The remaining bits hold the table id
+/// and the version of the last record sent.
 const FIRST_PLACE: u128 = 1 << 127;
 const VERSION_BITS: u32 = 56;
 
-/// Notes for a member that copies a group, after this place, and the next place. Notes come after the
-/// last answer.
+/// Returns the next page of change records for a snapshot transfer, and the cursor to resume from
+/// (`None` at the end). Change records are sent after the deduplication table.
 pub fn page(
     connection: &Connection,
     group: Partition,
@@ -131,17 +134,20 @@ pub fn page(
     Ok((Vec::new(), None))
 }
 
-/// Whether a place is one of notes.
+/// Returns whether a snapshot cursor refers to change records rather than to the deduplication
+/// table.
 pub fn is_place(after: u128) -> bool {
     after >= FIRST_PLACE
 }
 
-/// The place before the first note.
+/// Returns the snapshot cursor before the first change record, or `None` if no table has a change
+/// feed.
 pub fn first_place(followed: &Followings) -> Option<u128> {
     (!followed.is_empty()).then_some(FIRST_PLACE)
 }
 
-/// Forgets notes that are older than their tables say, in some groups from `next` on.
+/// Deletes change records past their table's retention period in one batch of Raft groups, and
+/// advances `next_group`.
 pub fn age(
     connection: &Connection,
     logs: &mut Logs,

@@ -1,5 +1,5 @@
-//! Damage to SQLite's own pages and files is noticed and marked. At the next start the file is set
-//! aside; nothing else is lost and no dot is minted twice.
+//! Tests that corrupt SQLite pages and files are detected, and quarantined at the next startup,
+//! without losing other data or reusing dots.
 
 use std::fs;
 use std::path::PathBuf;
@@ -10,14 +10,14 @@ use super::*;
 use crate::protocol::effect::Leaf;
 use crate::protocol::scan::Scan;
 
-/// How many items each partition holds. Partition 0 lies in file 0, 1 in file 1.
+/// Number of items per partition. Partition 0 is in file 0, and partition 1 in file 1.
 const ITEMS: u32 = 200;
 
 fn name(number: u32) -> String {
     format!("item {number:03}0")
 }
 
-/// A store of two files with some items and a record, closed.
+/// Creates and closes a two-file store with items and one metadata record.
 fn filled() -> TempDir {
     let dir = dir();
     let store = open(&dir, 2);
@@ -35,7 +35,7 @@ fn filled() -> TempDir {
     let record =
         StoreRequest::PutMeta { name: "record", bytes: Bytes::from_static(b"of the node") };
     ask(&*store, record).expect("keeps");
-    // A change files the rows before it.
+    // Run a no-op write, which indexes the rows of earlier transactions.
     for partition in 0..2 {
         let change = StoreRequest::ForgetDamaged { partition: Partition(partition), keys: vec![] };
         ask(&*store, change).expect("changes nothing");
@@ -44,7 +44,7 @@ fn filled() -> TempDir {
     dir
 }
 
-/// Opens again, with the incarnation 8 if a fresh one is wanted.
+/// Reopens the store, offering 8 as the new incarnation.
 fn reopen(dir: &TempDir) -> Arc<SqliteStore> {
     SqliteStore::open(options(dir.path(), 2, 8)).expect("opens")
 }
@@ -57,7 +57,7 @@ fn is_marked(dir: &TempDir, file: u32) -> bool {
     file::mark_path(dir.path(), file).exists()
 }
 
-/// The names of the files that were set aside.
+/// Returns the sorted names of the quarantined files.
 fn aside(dir: &TempDir) -> Vec<String> {
     let mut names: Vec<String> = fs::read_dir(dir.path())
         .expect("lists")
@@ -69,14 +69,14 @@ fn aside(dir: &TempDir) -> Vec<String> {
     names
 }
 
-/// Changes the bytes of a file that no process has open.
+/// Modifies the bytes of a closed database or WAL file.
 fn spoil(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
     let mut bytes = fs::read(path).expect("reads");
     change(&mut bytes);
     fs::write(path, bytes).expect("writes");
 }
 
-/// How many items of a partition can be read, and how many cannot.
+/// Returns the numbers of readable and corrupt items in a partition.
 fn count(store: &SqliteStore, partition: u32) -> (u32, u32) {
     let mut counts = (0, 0);
     for number in 0..ITEMS {
@@ -98,7 +98,7 @@ fn derive(store: &SqliteStore, partition: u32) -> Result<Vec<Leaf>, StoreError> 
     })
 }
 
-/// Checks that file 1 is empty and the rest as it was.
+/// Asserts that file 1 was replaced by an empty file and that all other data is intact.
 fn assert_replaced(dir: &TempDir, store: &SqliteStore) {
     assert!(store.was_replaced());
     assert_eq!(store.incarnation(), 8);
@@ -122,7 +122,7 @@ fn pages_that_rot_are_noticed_and_the_file_is_set_aside_at_the_next_start() {
     let (read, corrupt) = count(&store, 1);
     assert!(read > 100 && corrupt > 5, "{read} and {corrupt}");
     assert!(is_marked(&dir, 1) && !is_marked(&dir, 0));
-    // Some rows are lost, and the walk goes on.
+    // Scans continue past the corrupt rows.
     let leaves = derive(&store, 1).expect("the index is sound");
     assert_eq!(leaves.len() as u32, ITEMS);
     let lost = leaves.iter().filter(|leaf| leaf.hash.is_none()).count();
@@ -141,7 +141,7 @@ fn pages_that_rot_are_noticed_and_the_file_is_set_aside_at_the_next_start() {
     let store = reopen(&dir);
     assert_replaced(&dir, &store);
     assert_eq!(aside(&dir), ["items-01.db.damaged-0000000000000008"]);
-    // The store goes on reporting the loss until the peers have filled it.
+    // The rebuild flag survives restarts until the store is marked as rebuilt.
     store.close();
     drop(store);
     let store = SqliteStore::open(options(dir.path(), 2, 9)).expect("opens");
@@ -217,7 +217,7 @@ fn a_store_that_lost_every_file_begins_anew() {
     assert_eq!(values(&*store, 1, "new"), ["x"]);
 }
 
-/// The files after a crash of a store that had written since it was opened.
+/// Returns a crash image of a store whose WAL holds uncheckpointed commits.
 fn crashed() -> TempDir {
     let dir = filled();
     let store = open(&dir, 2);
@@ -240,8 +240,8 @@ fn a_log_that_lost_commits_renews_the_incarnation() {
         (0, |bytes| bytes.fill(0x3c)),
         (0, |bytes| bytes[17] ^= 1),
         (10, |bytes| {
-            // This is in the middle of the tenth of twenty commits, each of which has a few frames.
-            // Free room that no commit has used yet follows them.
+            // Flip a bit in about the tenth of twenty commits, ignoring the preallocated zeros at
+            // the end of the WAL.
             let room = bytes.iter().rev().take_while(|byte| **byte == 0).count();
             let middle = (bytes.len() - room) / 2;
             bytes[middle] ^= 1;
@@ -253,7 +253,7 @@ fn a_log_that_lost_commits_renews_the_incarnation() {
         let store = reopen(&dir);
         assert!(store.was_replaced());
         assert_eq!(store.incarnation(), 8);
-        // The items from before are sound; a part of the later ones is lost.
+        // Checkpointed items are intact, but some of the commits in the WAL are lost.
         assert_eq!(count(&store, 1), (ITEMS, 0));
         let late =
             (0..20).filter(|number| !values(&*store, 1, &format!("late {number}")).is_empty());
@@ -262,10 +262,11 @@ fn a_log_that_lost_commits_renews_the_incarnation() {
     }
 }
 
-/// Flips a bit of an item's key in the index, in a file that no process has open.
+/// Flips a bit of an item's key in the key index of a closed database file.
 fn rot_in_index(path: &Path, item: &str, at: usize) {
     spoil(path, |bytes| {
-        // The key may also lie in a leaf from which the index copied it when it was split.
+        // Corrupt every index leaf with the key, because a page split can leave a stale copy
+        // behind.
         let mut hits = 0;
         for page in bytes.chunks_exact_mut(4096).filter(|page| page[0] == 0x0a) {
             let name = item.as_bytes();
@@ -281,7 +282,7 @@ fn rot_in_index(path: &Path, item: &str, at: usize) {
 
 #[test]
 fn an_index_that_rots_is_noticed_when_leaves_are_derived() {
-    // A flip at the end of a key keeps the order of the keys; one at its beginning does not.
+    // A bit flip at the end of the key preserves the key order, and one at the start breaks it.
     for (at, in_order) in [(8, true), (0, false)] {
         let dir = filled();
         let rotten = name(77);
@@ -314,7 +315,7 @@ fn a_mark_without_damage_is_taken_away() {
 #[test]
 fn what_was_cut_short_goes_on_at_the_next_start() {
     for file in 0..2 {
-        // The file was set aside, and then the process ended.
+        // Simulate a crash just after the file was quarantined.
         let dir = filled();
         repair::mark(dir.path(), file).expect("marks");
         repair::set_aside(dir.path(), file, 5, "for the test").expect("sets aside");
@@ -330,7 +331,7 @@ fn what_was_cut_short_goes_on_at_the_next_start() {
 fn a_fresh_incarnation_is_taken_before_anything_is_set_aside() {
     let dir = filled();
     spoil(&path(&dir, 1), |bytes| bytes[..100].fill(0));
-    // An object that cannot be overwritten lies where the file is to be moved.
+    // Make the quarantine fail by creating a directory at its target path.
     let in_the_way = dir.path().join("items-01.db.damaged-0000000000000008");
     fs::create_dir(&in_the_way).expect("makes");
     let refused = SqliteStore::open(options(dir.path(), 2, 8)).err();

@@ -1,5 +1,5 @@
-//! A store that files each row at once and a store that files none do the same, and answer the
-//! same: over random transactions, damage, and files that are opened again.
+//! Differential test: a store that indexes rows eagerly and one that never indexes behave
+//! identically under random transactions, corruption and reopening.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -23,11 +23,11 @@ const PARTITION: Partition = Partition(3);
 enum Step {
     Update(u8, Mutation, Vec<NodeId>),
     AddHint(u8, NodeId),
-    /// Forgets the row with its state from before the transaction, or with another one.
+    /// Purges a row, conditional on either its hash before the transaction or a wrong hash.
     Forget(u8, bool),
     DropHint(u8, i64, bool),
     ForgetDamaged(u8),
-    /// Before the next transaction, a bit of the row flips.
+    /// Corrupts the row before the next transaction.
     Rot(u8),
 }
 
@@ -95,7 +95,7 @@ fn item(number: u8) -> ItemKey {
     key(&format!("item-{number}"))
 }
 
-/// One file and the state of its writer.
+/// One database file with the writer's state, driven directly without threads.
 struct Place {
     connection: file::Database,
     shared: Shared,
@@ -141,7 +141,7 @@ impl Place {
         &self.shared.unfiled[0]
     }
 
-    /// Forgets all but what is in the file.
+    /// Simulates a restart by rebuilding the in-memory state from the file.
     fn reopen(&mut self) {
         let bounds = self.unfiled().bounds();
         let loaded = unfiled::load(&self.connection, bounds).expect("reads");
@@ -150,7 +150,7 @@ impl Place {
         self.next_id = loaded.next_id;
     }
 
-    /// The bytes of all stored rows and hints.
+    /// Returns the raw contents of all rows and hints.
     fn content(&self) -> Vec<(i64, Vec<u8>, Vec<u8>)> {
         let sql = "SELECT 0, key, row FROM items
                    UNION ALL SELECT sequence, key, CAST(target AS BLOB) FROM hints
@@ -160,7 +160,8 @@ impl Place {
         rows.expect("reads").map(|row| row.expect("reads")).collect()
     }
 
-    /// The keys that the index has, and those that it lacks. Every row is in one of the two lists.
+    /// Returns the indexed and the unindexed keys, and asserts that each row is in exactly one of
+    /// the lists.
     fn known(&self) -> (Vec<Vec<u8>>, Vec<Vec<u8>>) {
         let keys = |sql| -> Vec<Vec<u8>> {
             let mut statement = self.connection.prepare(sql).expect("prepares");
@@ -217,7 +218,7 @@ impl Place {
         Some(change)
     }
 
-    /// Makes these changes in one transaction, and returns the answers.
+    /// Executes the writes in one transaction and returns their replies.
     fn transact(&mut self, changes: &[Change]) -> Vec<Result<StoreReply, StoreError>> {
         let mut tools = Tools::new(&self.connection, self.next_id, 0);
         self.connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
@@ -257,8 +258,8 @@ crate::suite::tiered_proptest! {
             prop_assert_eq!(filing.content(), keeping.content());
             prop_assert_eq!(filing.leaves(), keeping.leaves());
             prop_assert_eq!(keeping.known().0, Vec::<Vec<u8>>::new());
-            // Rows of the last transaction are filed in the next one, even if that is empty or
-            // removes them.
+            // A transaction's rows are indexed by the next transaction, even if that one is empty
+            // or deletes them.
             if !*reopened {
                 filing.transact(&[]);
                 prop_assert_eq!(filing.known().1, Vec::<Vec<u8>>::new());

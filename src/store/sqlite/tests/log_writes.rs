@@ -1,11 +1,10 @@
-//! Other connections find what a connection wrote in joined writes, commit by commit. The tests
-//! also cover the free room in a log, and that a log is moved.
+//! Tests of WAL write buffering, preallocation and checkpointing.
 
 use std::collections::BTreeSet;
 
 use super::*;
 
-/// Rows of this many bytes make transactions of hundreds of pages.
+/// Row size, large enough that test transactions span hundreds of pages.
 const BYTES: usize = 10_000;
 
 fn write(connection: &Connection, rows: std::ops::Range<i64>) -> rusqlite::Result<()> {
@@ -18,7 +17,7 @@ fn write(connection: &Connection, rows: std::ops::Range<i64>) -> rusqlite::Resul
     Ok(())
 }
 
-/// How many rows the connection finds. It reads all of them.
+/// Counts the rows visible to the connection, reading each of them.
 fn count(connection: &Connection) -> i64 {
     let sql = "SELECT count(row) FROM items";
     let count = connection.query_row(sql, [], |row| row.get(0));
@@ -29,7 +28,7 @@ fn length(log: &Path) -> u64 {
     std::fs::metadata(log).expect("is there").len()
 }
 
-/// Checks the rows that a second connection finds, which does not use the layer.
+/// Verifies the rows through a separate connection that uses the default VFS.
 fn assert_rows(dir: &TempDir, rows: i64) {
     let tool = tool(dir, 0);
     assert_eq!(count(&tool), rows);
@@ -55,7 +54,7 @@ fn each_commit_is_in_the_log_whole_when_it_is_shown() {
         file::set_durability(&connection, durability).expect("sets");
         connection.execute_batch("DELETE FROM items").expect("deletes");
         let mut there = 0;
-        // One row, some rows, and more than the cache holds or may ever wait.
+        // Cover small transactions, and one that exceeds both the page cache and the WAL buffer.
         for rows in [1, 2, 7, 700, 3] {
             connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
             write(&connection, there..there + rows).expect("writes");
@@ -64,8 +63,8 @@ fn each_commit_is_in_the_log_whole_when_it_is_shown() {
             there += rows;
             assert_rows(&dir, there);
             assert_eq!(log::damage(&log).expect("reads"), None);
-            // Rows that were rolled back never come up, not even where another connection wrote to
-            // the log in their place.
+            // Rolled-back rows never reappear, even after another connection writes to the same WAL
+            // offsets.
             connection.execute_batch("BEGIN IMMEDIATE").expect("begins");
             let bytes = length(&log);
             write(&connection, there..there + 700).expect("writes");
@@ -98,19 +97,19 @@ fn a_log_that_is_synced_has_room_and_ends_where_its_commits_end() {
         write(&connection, row..row + 1).expect("writes");
         lengths.insert(length(&log));
     }
-    // The log is doubled at first, and then grows by a mebibyte at a time.
+    // Preallocation doubles the WAL at first, then extends it by 1 MiB at a time.
     assert!(lengths.len() < 20, "{lengths:?}");
     let bytes = std::fs::read(&log).expect("reads");
     let room = bytes.iter().rev().take_while(|byte| **byte == 0).count();
     assert!((1..=(1 << 20) + BYTES).contains(&room), "{room} bytes");
     assert_eq!(log::damage(&log).expect("reads"), None);
-    // A process that finds the files after a crash finds every commit.
+    // Crash recovery finds every commit in the preallocated WAL.
     let crashed = self::dir();
     for name in ["items-00.db", "items-00.db-wal"] {
         std::fs::copy(dir.path().join(name), crashed.path().join(name)).expect("copies");
     }
     assert_rows(&crashed, COMMITS);
-    // Where nothing is synced, free room saves nothing.
+    // Without fsync, preallocation has no benefit and is skipped.
     file::checkpoint(&connection, true).expect("moves");
     assert_eq!(length(&log), 0, "it is cut all the same");
     file::set_durability(&connection, Durability::Os).expect("sets");
@@ -138,7 +137,7 @@ fn who_has_not_read_for_a_while_does_not_hold_up_the_log() {
     assert!(left_pages() > 0, "a snapshot is kept");
     store.here.let_go_of_old(0);
     assert_eq!(left_pages(), 0);
-    // A snapshot that is still good is kept.
+    // A snapshot that is still current is not released.
     look();
     store.here.let_go_of_old(0);
     put(&*store, 0, "b", "three");
@@ -172,7 +171,7 @@ fn figures_tell_of_the_room_that_deleted_rows_have_left() {
     tool.execute_batch("DELETE FROM items").expect("deletes");
     drop(tool);
     let store = open(&dir, 1);
-    // A writer checks the disk before its first change.
+    // Wait for one write, because the writer measures free space before its first write.
     put(&*store, 0, "a", "x");
     let figures = store.figures();
     assert!(figures.room_bytes > 20 * BYTES as u64 / 2, "{figures:?}");

@@ -1,10 +1,10 @@
-//! A row of a newer release: it is whole, and this release cannot read it.
+//! Tests of rows written by a newer release, which are intact but cannot be decoded.
 
 use super::*;
 use crate::protocol::replica::Mutation;
 use crate::suite::foreign_set;
 
-/// Gives the row a format version that does not exist yet, with a right checksum.
+/// Rewrites a row with a future format version and a valid checksum.
 fn make_newer(dir: &TempDir, key: &ItemKey) {
     let tool = tool(dir, 0);
     let mut bytes: Vec<u8> = tool
@@ -47,7 +47,7 @@ fn a_row_of_a_newer_release_is_refused_with_words_and_stays() {
     put(&*store, 0, "b", "others go on");
 }
 
-/// 0.1 refuses a file with rows that it cannot read, and no other.
+/// Release 0.1 must reject a file only if it contains rows that 0.1 cannot decode.
 #[test]
 fn a_file_says_that_it_has_rows_which_0_1_cannot_read() {
     let dir = dir();

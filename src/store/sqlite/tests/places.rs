@@ -1,5 +1,5 @@
-//! The index and the rows that it lacks: files of the schema before, crashes, readers beside the
-//! writer, and a damaged index.
+//! Tests of the key index and deferred indexing: schema migration, recovery, concurrent readers and
+//! index corruption.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
@@ -8,7 +8,7 @@ use super::*;
 const ITEMS: usize = 400;
 
 fn name(number: usize) -> String {
-    // The keys are scattered, as real ones are, since rows are filed in the order of their keys.
+    // Scatter the keys like real ones, because rows are indexed in key order.
     format!("{:04x}", (number * 0x9e37) & 0xffff)
 }
 
@@ -20,7 +20,7 @@ fn number_of(dir: &TempDir, sql: &str) -> i64 {
     tool(dir, 0).query_row(sql, [], |row| row.get(0)).expect("reads")
 }
 
-/// A store of one file with items, some of them unfiled.
+/// Creates a single-file store whose newest rows are still unindexed.
 fn filled(dir: &TempDir) -> Arc<SqliteStore> {
     let store = open(dir, 1);
     (0..ITEMS).for_each(|number| {
@@ -38,7 +38,7 @@ fn assert_all(store: &SqliteStore) {
     assert_eq!(store.scan(Partition(0)).map(|rows| rows.len()), Ok(ITEMS));
 }
 
-/// Turns a file into one of the release before.
+/// Converts the database file to schema 1, for testing the migration.
 fn make_schema_1(dir: &TempDir) {
     let older = "CREATE UNIQUE INDEX items_by_key ON items(partition, key);
                  DROP TABLE places;
@@ -104,7 +104,7 @@ fn an_opening_reads_no_more_than_the_newest_rows() {
     assert!(filed_below > 1 && filed_below <= number_of(&dir, unfiled));
     let store = open(&dir, 1);
     assert_all(&store);
-    // The ids continue where they were, also when the last rows were removed.
+    // Row ids continue from the previous maximum after a restart.
     let last = number_of(&dir, "SELECT max(id) FROM items");
     put(&*store, 0, "new", "y");
     assert_eq!(number_of(&dir, "SELECT max(id) FROM items"), last + 1);
@@ -127,18 +127,20 @@ fn readers_find_what_was_answered_while_it_is_filed() {
                         continue;
                     }
                     at = (at + 7) % there;
-                    // Mostly rows that were just written, whose places change.
+                    // Mostly read recent rows, which are moving from the in-memory to the on-disk
+                    // index.
                     let number = if at % 4 == 0 { at } else { there - 1 - at % 8.min(there) };
                     let name = name(number);
                     let request = StoreRequest::Read { partition: Partition(0), key: key(&name) };
                     let found = match reader {
-                        // None while the machine is slow; then the reading threads read.
+                        // Inline reads are suspended on a slow machine, so fall back to the reader
+                        // threads.
                         0 => match store.read_now(&request) {
                             Some(reply) => reply,
                             None => ask(&**store, request),
                         },
                         1 => {
-                            // Both reads share a snapshot.
+                            // Queue two reads together, so that they share a snapshot.
                             let first = begin(store, request.clone());
                             let second = begin(store, request);
                             assert!(matches!(
@@ -180,12 +182,12 @@ fn once_its_keys_are_known_the_index_is_not_asked_for_new_items() {
     let dir = dir();
     drop(filled(&dir));
     let store = open(&dir, 1);
-    // Each write looks for its key in vain, and the filter reads some of the index afterwards. The
-    // third write comes when the second part was read.
+    // Each insert misses the index, which makes the Bloom filter load one batch. Both batches are
+    // loaded before the third insert runs.
     for new in ["new", "newer", "newest"] {
         put(&*store, 0, new, "y");
     }
-    // A lookup in the index fails from here on.
+    // Rename the index table, so that any index lookup would fail.
     let tool = tool(&dir, 0);
     tool.execute_batch("ALTER TABLE places RENAME TO gone").expect("changes");
     put(&*store, 0, "after", "y");

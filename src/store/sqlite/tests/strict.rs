@@ -1,4 +1,5 @@
-//! Tests of the folder for strict tables: when it is there, what survives, and what is damaged.
+//! Tests of the SQLite store for strict tables: lazy creation, durability, log compaction and
+//! corruption.
 
 use super::*;
 use crate::protocol::strict::entry::{Change, Command, Entry};
@@ -10,12 +11,12 @@ use crate::suite::strict::{
 };
 use crate::suite::strict_lists::{clean, dropping};
 
-/// The number by which releases tell whether they know what the store has.
+/// Returns the schema version of the main store, which older releases check on open.
 fn schema(dir: &TempDir) -> i64 {
     file::schema(&tool(dir, 0)).expect("a number")
 }
 
-/// A connection to the strict file.
+/// Opens a separate connection to the strict store's database file.
 fn strict_tool(dir: &TempDir) -> Connection {
     tool_at(&folder(dir.path()), 0)
 }
@@ -30,7 +31,7 @@ fn a_store_without_strict_tables_has_nothing_of_them() {
     assert!(!folder(dir.path()).exists());
     assert_eq!(schema(&dir), 2, "0.1 can open it");
     found(&*store, 0..3);
-    // 0.2 knows the schemas up to 3.
+    // Release 0.2 supports schema versions up to 3, so it rejects this store.
     assert_eq!(schema(&dir), 4);
     store.close();
     let store = open(&dir, 2);
@@ -81,7 +82,8 @@ fn strict_commits_that_were_answered_are_in_the_files() {
                 let done = strict(&*store, StrictRequest::Commit(commit));
                 assert_eq!(done, Ok(StrictReply::Done));
             }
-            // It goes on for as long as copies are made, and until the log has to be trimmed.
+            // Keep writing until all crash images are taken and the Raft log is long enough to be
+            // compacted.
             if send.send(index).is_err() && index >= ENTRIES {
                 break;
             }
@@ -91,7 +93,7 @@ fn strict_commits_that_were_answered_are_in_the_files() {
     for _ in 0..3 {
         let at = receive.recv().expect("writes go on") + 300;
         while receive.recv().expect("writes go on") < at {}
-        // No commit happens while the files are copied.
+        // Hold the write lock, so that nothing commits while the files are copied.
         let held = strict_tool(&dir);
         held.execute_batch("BEGIN IMMEDIATE").expect("locks");
         let answered = receive.try_iter().last().unwrap_or(at);
@@ -124,7 +126,8 @@ fn strict_commits_that_were_answered_are_in_the_files() {
     store.close();
 }
 
-/// The table of the log is emptied and filled again while few are needed; else rows are deleted.
+/// Covers both compaction strategies: rewriting the log table when few entries are live, and
+/// deleting rows otherwise.
 #[test]
 fn entries_that_are_needed_stay_when_thousands_around_them_go() {
     for needed in [40, 2_000] {
@@ -161,11 +164,13 @@ fn entries_that_are_needed_stay_when_thousands_around_them_go() {
 fn forgotten_answers_go_while_others_are_written() {
     let dir = dir();
     let store = shared(&dir, &[0], &[]);
-    // Each commit makes a row, and each answer was sent at the time of its index.
+    // Each commit adds one row to the deduplication table, with the log index as the request's send
+    // time.
     for index in 1..=600 {
         let log = [match index % 50 {
             0 => entry(index, Command::Forget { before_us: index }),
-            // The clock of this one's client is ahead, which must not keep the later ones.
+            // This client's clock is ahead. Its response must not block garbage collection of later
+            // rows.
             1 if index == 1 => entry(index, putting(9_999, "a", "value").command.clone()),
             _ => putting(index, "a", "value"),
         }];
@@ -205,7 +210,7 @@ fn a_damaged_strict_log_is_named_and_nothing_of_it_is_taken_for_absent() {
     told(&store, "the state of the strict group 4");
     let refused = strict(&*store, StrictRequest::Commit(commit(4, &[], &log)));
     assert!(matches!(refused, Err(StoreError::Corrupt(_))), "{refused:?}");
-    // Requests may have been answered that cannot be looked up.
+    // An unknown request id fails too, because its response could be in the corrupt row.
     assert!(look_up(&*store, 4, "a", Some(name(9))).is_err());
 }
 
@@ -231,7 +236,7 @@ fn a_damaged_strict_log_that_others_have_is_begun_anew() {
     assert_ne!(kept.life, life);
 }
 
-/// A store with two members' groups, each with an item for each of these entries.
+/// Opens a store with the given two-member Raft groups, and applies `log` to each.
 fn shared(dir: &TempDir, groups: &[u32], log: &[Arc<Entry>]) -> Arc<SqliteStore> {
     let store = open(dir, 1);
     let groups = groups.iter();
@@ -258,7 +263,7 @@ fn damaged_strict_rows_are_named_and_written_anew() {
     let (sound, _) = read("item 07").expect("reads");
     let spoil = "UPDATE items SET row = zeroblob(length(row)) WHERE id % 7 = 0";
     assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(4));
-    // Readers may keep their snapshot until the store itself changes something.
+    // Commit an empty write, so that readers drop their cached snapshots and see the corruption.
     strict(&*store, StrictRequest::Commit(commit(4, &[], &[]))).expect("commits");
     let damaged = || {
         let look = StrictRequest::Damaged { group: Partition(4), after: None };
@@ -378,7 +383,7 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
     let dir = dir();
     let store = open(&dir, 1);
     found(&*store, 0..2);
-    // Requests that come one at a time leave a row each.
+    // Committing requests one at a time creates one deduplication row per request.
     for (group, count) in [(0, 20), (1, 300)] {
         for index in 1..=count {
             let log = [wrote(index, "a", Change::Delete)];
@@ -403,7 +408,7 @@ fn the_answers_of_a_group_take_as_many_pages_as_they_fill() {
     store.close();
     let store = open(&dir, 1);
     assert_eq!(pages(&store, 1, 1_000), sizes);
-    // The rows of other groups are not read, or their damage would show.
+    // Corrupt the other group's rows, to prove that they are not read.
     let spoil = "UPDATE answers SET answers = zeroblob(length(answers)) WHERE id > 20";
     assert_eq!(strict_tool(&dir).execute(spoil, []), Ok(300));
     assert_eq!(pages(&store, 0, 4_000), [20]);
@@ -415,7 +420,7 @@ fn a_deleted_strict_table_leaves_no_rows() {
     let store = open(&dir, 1);
     found(&*store, 0..2);
     let table = key("a").table();
-    // More notes and answers than one step takes.
+    // Write more change records and responses than one garbage collection step removes.
     let names: Vec<String> = (2..2_500).map(|index| format!("item {index}")).collect();
     let writes = (2..).zip(&names).map(|(index, name)| putting(index, name, "value"));
     let mut log = vec![entry(1, Command::Follow(table))];
@@ -511,7 +516,8 @@ fn how_far_each_of_many_groups_has_come_is_known_whichever_moved_on_last() {
     let groups: Vec<u32> = (0..150).collect();
     let mut store = shared(&dir, &groups, &[]);
     let mut expected = vec![0; groups.len()];
-    // Fewer groups than a row holds move on between two starts, and more.
+    // Between restarts, advance both fewer and more Raft groups than fit in the row of recent
+    // groups.
     for (step, count) in [(7, 10), (3, 40), (11, 30), (1, 150), (13, 5)] {
         for group in (0..count).map(|turn| turn * step % 150) {
             expected[group as usize] += 1;

@@ -1,14 +1,11 @@
-//! One transaction of a writer: rows are read once, changed in memory, and written once at its end.
+//! One write transaction. Rows are read once, modified in memory, and written once before the
+//! commit.
 //!
-//! A new row goes to the end of the table, and the index gets it in a later transaction
-//! (filing.rs).
+//! New rows are appended to the table and indexed by a later transaction.
 //!
-//! Promises: each change sees those before it; its effect on its row is reported by the hashes of
-//! the row's state before and after it, also where other changes of the transaction changed the
-//! row. A hash is computed once for each change, and never for the row on the disk, whose header
-//! has it.
-//!
-//! Only [`Mutation::Mend`] changes a row that cannot be read.
+//! Guarantees: each write sees the earlier writes of the batch, and reports the row's state hash
+//! immediately before and after itself. One hash is computed per write; the stored row's hash comes
+//! from its header. Only [`Mutation::Repair`] can overwrite a corrupt row.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -32,55 +29,56 @@ use crate::sqlite::older as older_keys;
 use crate::sqlite::strict::changes::Applied;
 use crate::sqlite::unfiled::{Entry as Unfiling, Unfiled};
 
-/// About how many bytes of rows one transaction reads and writes at most. Its changed pages are
-/// held in memory until it commits.
+/// Approximate limit on the row bytes read and written per transaction, whose dirty pages stay in
+/// memory until the commit.
 pub const MAX_BATCH_BYTES: usize = 16 * 1024 * 1024;
 
-/// About how many rows that are filed at once share a page of the index: see unfiled.rs.
+/// Estimated number of entries from one indexing batch that land on the same index page.
 const FILED_A_PAGE: u64 = 8;
 
-/// A transaction that is under way.
+/// A write transaction in progress, with a write-back cache of the rows it touches.
 pub struct Batch<'t, 'c> {
     pub(super) tools: &'t mut Tools<'c>,
     unfiled: &'t Unfiled,
     rows: BTreeMap<(Partition, ItemKey), Held>,
-    /// About how many bytes of rows the transaction holds.
+    /// Approximate total size of the rows that the transaction has read or written.
     bytes: usize,
-    /// About how many pages its hints and records changed.
+    /// Estimated number of pages dirtied by hints, metadata and other non-item writes.
     pub(super) other_pages: u64,
-    /// Rows that were removed.
+    /// Keys of the rows deleted in this transaction.
     pub(super) gone: Vec<(Partition, ItemKey)>,
-    /// Whether a row was looked up in the index that is missing there.
+    /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     asked_in_vain: bool,
-    /// What strict groups have applied.
+    /// Buffered effects of the Raft log entries applied in this transaction.
     strict: Applied,
 }
 
-/// A row as the transaction has left it so far.
+/// A row's current state within the transaction.
 pub(super) struct Held {
-    /// The row's id in the table; none when it is not there.
+    /// The row's id in the `items` table, or `None` if it has not been inserted yet.
     pub(super) id: Option<i64>,
-    /// The row with the hash of its state.
+    /// The row and its state hash, or `None` if the item is absent or was removed.
     pub(super) row: Option<(Row, StateHash)>,
     pub(super) changed: bool,
-    /// The number of its last change, if its table keeps them.
+    /// Change log sequence number of the row's latest update, if its table has a change feed.
     logged: Option<u64>,
 }
 
-/// A row in the table that cannot be read.
+/// A stored row that failed to decode.
 pub(super) struct Unreadable {
     pub(super) id: i64,
     pub(super) damage: Damage,
 }
 
-/// Writes a row's bytes to the table, under this id. `is_known` says whether the row had it before.
+/// Writes an encoded row under `id`. `is_update` means that the item already had this id.
 fn put(
     statements: &mut Statements<'_>,
     (id, is_known): (i64, bool),
     (partition, key): (Partition, &ItemKey),
     bytes: &[u8],
 ) -> rusqlite::Result<()> {
-    // A row that vanished from the table and is mended gets its id again.
+    // If the update matches nothing, the row was lost to corruption, so reinsert it under its old
+    // id.
     if !is_known || statements.update.get()?.execute((id, bytes))? != 1 {
         let row = (id, partition.0, key.as_bytes(), bytes);
         statements.insert.get()?.execute(row)?;
@@ -89,7 +87,7 @@ fn put(
 }
 
 impl<'t, 'c> Batch<'t, 'c> {
-    /// Begins a transaction.
+    /// Creates an empty batch for a new transaction.
     pub fn new(tools: &'t mut Tools<'c>, unfiled: &'t Unfiled) -> Self {
         Batch {
             tools,
@@ -103,13 +101,13 @@ impl<'t, 'c> Batch<'t, 'c> {
         }
     }
 
-    /// About how many bytes of rows the transaction holds.
+    /// Returns the approximate total size of the rows that the transaction has read or written.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Makes one change. The inner error is the change's own; after the outer one the transaction
-    /// cannot be used any more.
+    /// Executes one write. An inner error fails only this write; an outer error makes the
+    /// transaction unusable.
     pub fn make(
         &mut self,
         change: &Change,
@@ -148,7 +146,8 @@ impl<'t, 'c> Batch<'t, 'c> {
                 Ok(Ok(StoreReply::Dropped(Vec::new())))
             }
             Change::PutMeta { name, bytes, .. } => {
-                // The node's record of its cluster grows with tables and keys.
+                // Metadata can span many pages, because the cluster record grows with the number of
+                // tables and access keys.
                 self.other_pages += 2 + bytes.len() as u64 / PAGE_BYTES;
                 let mut put = self.connection().prepare_cached(
                     "INSERT INTO meta(name, bytes) VALUES(?1, ?2)
@@ -191,7 +190,7 @@ impl<'t, 'c> Batch<'t, 'c> {
         self.tools.statements.connection
     }
 
-    /// The row, from this transaction or from the table.
+    /// Returns the row from the transaction's cache, reading it from the table on first use.
     pub(super) fn hold(
         &mut self,
         partition: Partition,
@@ -245,7 +244,7 @@ impl<'t, 'c> Batch<'t, 'c> {
         Ok(Ok(vacant.insert(Held { id, row, changed: false, logged: None })))
     }
 
-    /// Releases a row that was only read. A later change reads it again.
+    /// Evicts an unmodified row from the transaction's cache.
     fn let_go(&mut self, partition: Partition, key: &ItemKey) {
         if let Entry::Occupied(held) = self.rows.entry((partition, key.clone()))
             && !held.get().changed
@@ -269,8 +268,8 @@ impl<'t, 'c> Batch<'t, 'c> {
                 return self.mend(partition, key, mutation, hints, shared, unreadable);
             }
         };
-        // `apply` takes the row. Where it makes no new one, an unchanged row is simply read again,
-        // and a changed one must be kept.
+        // Applying the mutation consumes the row. If it produces no new row, a clean row can be
+        // read again, but a dirty one must be restored from a copy.
         let wanted = held.row.as_ref().map(|row| older::wanted(&row.0.set, mutation));
         let (held, known) = match wanted.filter(|wanted| !wanted.is_empty()) {
             None => (held, Vec::new()),
@@ -316,8 +315,8 @@ impl<'t, 'c> Batch<'t, 'c> {
         Ok(Ok(StoreReply::Updated(outcome, leaf)))
     }
 
-    /// Replaces a row that cannot be read by a peer's whole state. Any other change of it is
-    /// refused.
+    /// Replaces a corrupt row with another replica's full state. Rejects every other mutation of
+    /// the row.
     fn mend(
         &mut self,
         partition: Partition,
@@ -328,11 +327,12 @@ impl<'t, 'c> Batch<'t, 'c> {
         Unreadable { id, damage }: Unreadable,
     ) -> rusqlite::Result<Result<StoreReply, StoreError>> {
         let made = match mutation {
-            // A row of a newer release is whole, and may hold what the peer's state does not.
+            // Never overwrite a row from a newer release: it is intact and may contain data that
+            // the peer does not have.
             Mutation::Mend { .. } if !damage.is_newer() => apply(None, mutation.clone()),
             _ => (None, Outcome::Synced { changed: false }),
         };
-        // A peer without the item cannot mend the row, or the item would pass for absent.
+        // An empty peer state must not repair the row, or the item would wrongly appear absent.
         let (Some(row), outcome) = made else {
             return Ok(Err(StoreError::unreadable(key, &damage)));
         };
@@ -357,8 +357,8 @@ impl<'t, 'c> Batch<'t, 'c> {
         Ok(Ok(StoreReply::Updated(outcome, Some(leaf))))
     }
 
-    /// Numbers the change of a row that is held, if its table keeps changes. Of several changes in
-    /// one transaction only the last is written to the log.
+    /// Assigns a change log sequence number to a cached row. Returns `None` if its table has no
+    /// change feed. Only the row's last update in a transaction is logged.
     fn log(&mut self, partition: Partition, key: &ItemKey) -> Option<Logged> {
         if !self.tools.kept.contains(&key.table()) {
             return None;
@@ -387,10 +387,11 @@ impl<'t, 'c> Batch<'t, 'c> {
         Ok(())
     }
 
-    /// Writes the changed rows, in the order of their keys so that neighbours share pages, and
-    /// files the rows that are due.
+    /// Runs any pending indexing, then writes the dirty rows in key order, so that adjacent keys
+    /// share pages.
     pub fn write(mut self, shared: &Shared) -> rusqlite::Result<Written> {
-        // This comes first, so that a deleted row is deleted from the index as well.
+        // Index first, so that the deletions below also remove index entries added in this
+        // transaction.
         let filed = filing::file(self.tools, self.unfiled, &self.gone, shared)?;
         let mut pages = 2 + self.other_pages + (filed.len() as u64).div_ceil(FILED_A_PAGE);
         let mut made = Vec::with_capacity(self.rows.len());
@@ -420,7 +421,7 @@ impl<'t, 'c> Batch<'t, 'c> {
             }
             if held.id.is_none() {
                 *next_id += 1;
-                // The row may have been removed and made again.
+                // The row may have been deleted and reinserted within this transaction.
                 self.gone.retain(|gone| (gone.0, &gone.1) != (partition, &key));
                 let bytes = u32::try_from(buffer.len()).unwrap_or(u32::MAX);
                 made.push(Unfiling { partition, key, id, bytes });

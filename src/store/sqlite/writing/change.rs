@@ -1,5 +1,5 @@
-//! The changes that writers make, the memory that they take while they wait, and what a transaction
-//! changes for readers.
+//! The write operations queued for writer threads, and the commit effects that are published to
+//! readers.
 
 use bytes::Bytes;
 
@@ -11,13 +11,14 @@ use crate::protocol::siblings::{SiblingSet, StateHash};
 use crate::sqlite::strict::changes::StrictChange;
 use crate::sqlite::unfiled::{Entry as Unfiling, Unfiled};
 
-/// About how many bytes a request takes besides its values: key, context, list nodes.
+/// Approximate memory use of a request apart from its values: key, causal context and list nodes.
 pub const OVERHEAD_BYTES: usize = 256;
 
-/// A hint that was delivered, and the state at which its row may be removed.
+/// A delivered hint. If the state hash is set, the row is deleted too, provided that it still has
+/// that hash.
 pub type Delivered = (HintId, Partition, ItemKey, Option<StateHash>);
 
-/// A change for a writer.
+/// A write operation queued for a database file's writer thread.
 pub enum Change {
     Update {
         partition: Partition,
@@ -30,7 +31,7 @@ pub enum Change {
         key: ItemKey,
         hints: Vec<NodeId>,
     },
-    /// Drops hints of this file.
+    /// Deletes delivered hints, which must all be in this writer's file.
     DropHints(Vec<Delivered>),
     Forget {
         partition: Partition,
@@ -44,31 +45,32 @@ pub enum Change {
     PutMeta {
         name: &'static str,
         bytes: Bytes,
-        /// Whether it is synced whatever the durability.
+        /// Whether to fsync the commit regardless of the durability setting.
         is_synced: bool,
     },
-    /// Sets which changes this file keeps; the answer is its last number.
+    /// Sets the change log retention of each table. Responds with the file's latest sequence
+    /// number.
     Keep(Retention),
     NoteAgreed {
         log: u64,
         period: u64,
         agreed: Vec<Agreed>,
     },
-    /// Deletes older keys; the answer is 1 if there are more of them.
+    /// Deletes a batch of expired idempotency keys. Responds with 1 if more remain.
     AgeKeys {
         turn: bool,
     },
-    /// Sets a number of the store's own. It is synced whatever the durability, so it has a
-    /// transaction of its own.
+    /// Sets a store property. Runs in its own transaction, which is always fsynced.
     SetNumber(&'static str, u64),
-    /// Notes that the node has strict tables, in the same way.
+    /// Raises the schema version to record that the node has strict tables. Runs in its own fsynced
+    /// transaction.
     NoteStrictTables,
-    /// A change of a strict file.
+    /// A write to the store for strict tables.
     Strict(StrictChange),
 }
 
 impl Change {
-    /// Whether the change has a synced transaction of its own.
+    /// Returns whether the write must run in a separate, fsynced transaction.
     pub fn is_apart(&self) -> bool {
         match self {
             Change::PutMeta { is_synced, .. } => *is_synced,
@@ -76,7 +78,7 @@ impl Change {
         }
     }
 
-    /// About how many bytes the change takes in memory.
+    /// Returns the write's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         let payload = match self {
             Change::Update { mutation, .. } => match mutation {
@@ -102,36 +104,35 @@ impl Change {
     }
 }
 
-/// About how many bytes a set's values take.
+/// Returns the total size of the values in a sibling set.
 pub fn set_bytes(set: &SiblingSet) -> usize {
     set.siblings().map(|(_, version)| version.value.as_ref().map_or(0, Bytes::len)).sum()
 }
 
-/// What readers have to know of a transaction once it is committed.
+/// The effects of a transaction that are published to readers after it commits.
 #[derive(Default)]
 pub struct Written {
-    /// About how many pages changed.
+    /// Estimated number of pages that the transaction wrote to the WAL.
     pub pages: u64,
-    /// Rows that the index lacks.
+    /// Newly inserted rows, which are not in the on-disk key index yet.
     pub made: Vec<Unfiling>,
-    /// Rows that were added to the index.
+    /// Rows that the transaction added to the on-disk key index.
     pub filed: Vec<Unfiling>,
-    /// Rows that were removed.
+    /// Keys of the rows that the transaction deleted.
     pub gone: Vec<(Partition, ItemKey)>,
-    /// Whether a row was looked up in the index that is missing there.
+    /// Whether a key index lookup found nothing, in which case the Bloom filter is worth building.
     pub asked_in_vain: bool,
-    /// The number of the last change.
+    /// The latest change log sequence number after the transaction.
     pub last_change: u64,
-    /// The present turn of the older keys, if the writer has looked it up.
+    /// The current generation of evicted idempotency keys, if the writer has loaded it.
     pub older_turn: Option<u64>,
-    /// Strict groups that remember requests since another time.
+    /// The Raft groups whose response expiry cutoff changed, with the new cutoff.
     pub remember_since: Vec<(Partition, u64)>,
 }
 
 impl Written {
-    /// Reports the commit to readers: first its new rows, and then those that were filed or
-    /// removed. In between it calls `flow`, after which no snapshot without the commit counts as
-    /// fresh.
+    /// Publishes the commit to readers. The order matters: add new rows to the in-memory index,
+    /// invalidate older snapshots, then evict indexed and deleted rows.
     pub fn tell(self, unfiled: &Unfiled, flow: impl FnOnce()) {
         unfiled.add(self.made);
         flow();
@@ -141,12 +142,12 @@ impl Written {
     }
 }
 
-/// Whether the change was made, so that its hints are noted with it.
+/// Returns whether the mutation was accepted, in which case its hints are stored too.
 pub fn is_taken(outcome: &Outcome) -> bool {
     matches!(outcome, Outcome::Written(_) | Outcome::Synced { .. } | Outcome::Replaced)
 }
 
-/// The answer to a change whose result would not be a valid state.
+/// Returns the error for a write that would produce an invalid sibling set.
 pub fn malformed_set(key: &ItemKey) -> StoreError {
     StoreError::Corrupt(format!("{key:?}: the change makes a sibling set that is not well formed"))
 }

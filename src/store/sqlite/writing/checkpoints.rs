@@ -1,16 +1,13 @@
-//! The thread that moves the logs into the databases, while their writers go on.
+//! Background thread that checkpoints the WALs concurrently with the writers.
 //!
-//! A checkpoint copies thousands of pages and syncs a file: tens of milliseconds in which no write
-//! would be answered. So this thread does nearly all of it. The pages that come meanwhile are few,
-//! and the writer itself moves them between two of its transactions: only then does the log have an
-//! end, and can begin anew.
+//! A checkpoint copies thousands of pages and fsyncs the database, which would stall writes for
+//! tens of milliseconds. This thread does nearly all of that work, flushing in chunks so as not to
+//! delay WAL fsyncs. The writer checkpoints the last few pages between two transactions, because
+//! the WAL can restart only when it is fully checkpointed.
 //!
-//! The pages reach the disk in slices, since all of them at once would hold up the logs' syncs: see
-//! vfs/paced.rs.
-//!
-//! Promises: the writer and this thread never move a file's log at the same time; the writer is
-//! told of a failed sync, and takes no more changes then; if this thread has ended, writers do the
-//! whole work.
+//! Guarantees: the writer and this thread never checkpoint the same file concurrently. An fsync
+//! failure is reported to the writer, which then rejects all writes. If this thread exits, the
+//! writers run entire checkpoints themselves.
 
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
@@ -21,22 +18,23 @@ use crate::sqlite::OpenError;
 use crate::sqlite::files::file::{self, Database};
 use crate::sqlite::files::vfs::paced;
 
-/// How often pages that came meanwhile are moved, too. Each pass moves what came during the one
-/// before, and that is soon little.
+/// Maximum number of passes per checkpoint. Each pass copies the pages written during the previous
+/// one, so they shrink quickly.
 const MAX_PASSES: usize = 4;
-/// How many pages may be left to the writer: it moves them in a millisecond or so.
+/// Number of WAL pages that may be left for the writer to checkpoint, which takes about a
+/// millisecond.
 const MAX_LEFT_PAGES: u64 = 128;
 
-/// Why a log could not be moved.
+/// The reason that a background WAL checkpoint failed.
 #[derive(Debug)]
 pub enum Failure {
     Sqlite(rusqlite::Error),
-    /// The database file could not be synced.
+    /// The fsync of the database file failed.
     Sync(std::io::Error),
 }
 
 impl Failure {
-    /// Whether the disk did not take a sync, see [`file::is_failed_sync`].
+    /// Returns whether the error is an fsync failure, after which cached pages may be lost.
     pub fn is_failed_sync(&self) -> bool {
         match self {
             Failure::Sqlite(error) => file::is_failed_sync(error),
@@ -60,14 +58,14 @@ impl From<rusqlite::Error> for Failure {
     }
 }
 
-/// The state of a file's log.
+/// The state of one file's background WAL checkpoint.
 #[derive(Default)]
 enum CheckpointState {
     #[default]
     Idle,
     UnderWay,
     Done(Result<(), Failure>),
-    /// Only the writer moves the log.
+    /// The checkpoint thread has exited, so the writer must run checkpoints itself.
     Alone,
 }
 
@@ -88,28 +86,28 @@ impl Slot {
     }
 }
 
-/// A writer's access to the thread.
+/// A writer's handle for requesting and polling background WAL checkpoints.
 pub struct Checkpoints {
     file: u32,
     slot: Arc<Slot>,
     asked: SyncSender<u32>,
 }
 
-/// How far a checkpoint has come.
+/// The result of polling a background WAL checkpoint.
 pub enum Progress {
-    /// The thread is still moving the log; the writer asks again later.
+    /// The checkpoint is still running, and the writer should poll again later.
     UnderWay,
-    /// The thread is done, and leaves the rest to the writer.
+    /// The background thread has finished, and the writer must checkpoint the remaining pages.
     Done,
 }
 
 impl Checkpoints {
-    /// Has the thread move the log. With `wait` it returns only when that is done, so that the log
-    /// cannot grow faster than it is moved.
+    /// Starts a background checkpoint, or polls the running one. With `wait`, blocks until it
+    /// finishes, as backpressure against WAL growth.
     pub fn advance(&self, wait: bool) -> Result<Progress, Failure> {
         let mut state = self.slot.state();
         if matches!(*state, CheckpointState::Idle) {
-            // The channel has room for one request of each file, so this never waits.
+            // The send never blocks, because the channel has capacity for one request per file.
             *state = match self.asked.send(self.file) {
                 Ok(()) => CheckpointState::UnderWay,
                 Err(_) => CheckpointState::Alone,
@@ -133,19 +131,19 @@ impl Checkpoints {
     }
 }
 
-/// A database whose log is to be moved.
+/// The checkpoint thread's connection and state for one database file.
 struct Target {
     connection: Database,
-    /// The descriptor with which it is synced.
+    /// File descriptor used to fsync the database.
     database: Held,
     slot: Arc<Slot>,
 }
 
-/// Makes readers of a file end the snapshots that they no longer need: a log can be moved no
-/// further than the oldest snapshot.
+/// Callback that makes a file's readers release stale snapshots. A checkpoint cannot advance past
+/// the oldest open snapshot.
 pub type LetGo = Box<dyn Fn(u32) + Send>;
 
-/// The thread's state.
+/// The state of the WAL checkpoint thread.
 pub struct Checkpointer {
     targets: Vec<Target>,
     asked: Receiver<u32>,
@@ -153,8 +151,8 @@ pub struct Checkpointer {
 }
 
 impl Checkpointer {
-    /// Opens the connections for a store of this many files. The thread ends when all the
-    /// [`Checkpoints`], one for each file, are dropped.
+    /// Opens one connection and [`CheckpointHandle`] per database file. The thread exits once all
+    /// handles are dropped.
     pub fn open(
         dir: &Path,
         files: u32,
@@ -176,7 +174,7 @@ impl Checkpointer {
         Ok((checkpointer, checkpoints))
     }
 
-    /// Moves logs as writers ask for it.
+    /// Runs the checkpoints that writers request, until all handles are dropped.
     pub fn run(self) {
         while let Ok(number) = self.asked.recv() {
             let target = &self.targets[number as usize];
@@ -200,14 +198,14 @@ impl Target {
         for _ in 0..MAX_PASSES {
             let_go();
             let left = file::checkpoint(&self.connection, false)?.left_pages;
-            // If readers hold back as much as before, further passes are of no use.
+            // Stop when few pages remain, or when open snapshots prevent further progress.
             if left <= MAX_LEFT_PAGES || left >= before {
                 break;
             }
             before = left;
         }
-        // SQLite syncs the database once all of the log is moved. That is left to the writer, which
-        // then finds little to write.
+        // SQLite fsyncs the database only when the writer completes the checkpoint. Flush now, so
+        // that the writer's fsync is fast.
         self.database.sync_data().map_err(Failure::Sync)
     }
 }
@@ -221,7 +219,7 @@ mod tests {
 
     use super::*;
 
-    /// A database with pages in its log, and the connection that writes it.
+    /// Creates a database with a non-empty WAL and returns its write connection.
     fn database() -> (tempfile::TempDir, Database) {
         let dir = tempfile::tempdir().expect("a directory");
         let (connection, _) = file::open_writer(&file::path(dir.path(), 0), None).expect("opens");
@@ -247,7 +245,7 @@ mod tests {
         (checkpointer, checkpoints.pop().expect("one file"))
     }
 
-    /// The size of the database file itself, without its log.
+    /// Returns the size of the database file, excluding its WAL.
     fn moved_bytes(dir: &tempfile::TempDir) -> u64 {
         let metadata = std::fs::metadata(file::path(dir.path(), 0));
         metadata.expect("is there").len()
@@ -266,7 +264,8 @@ mod tests {
         let left = file::checkpoint(&connection, false).expect("moves");
         assert_eq!(left.left_pages, 0);
         let log = file::log_path(dir.path(), 0);
-        // The log's length tells nothing, since it has free room. Its header counts its rounds.
+        // The WAL is preallocated, so its length does not reveal a restart. Use the checkpoint
+        // sequence number in its header.
         let round = || std::fs::read(&log).expect("is there")[12..16].to_vec();
         let before = round();
         fill(&connection, 260..400);
@@ -294,7 +293,7 @@ mod tests {
         let slices = slices.lock().expect("sound");
         let lengths = slices.iter().map(|range| range.end - range.start);
         assert!(moved > 4 * paced::SLICE_BYTES);
-        // A range can be longer in the file, where unchanged pages lie between.
+        // A flushed range can exceed the chunk size if it spans unmodified pages.
         assert!(lengths.clone().all(|length| length >= paced::SLICE_BYTES));
         assert!(lengths.sum::<u64>() + paced::SLICE_BYTES > moved);
         drop(checkpoints);
@@ -315,7 +314,7 @@ mod tests {
         drop(checkpointer);
         let (ended, checkpoints) = waiting.join().expect("ends");
         assert!(ended);
-        // From here on the writer does all the work.
+        // Without the background thread, every checkpoint is left to the writer.
         assert!(matches!(checkpoints.advance(false), Ok(Progress::Done)));
         assert!(matches!(checkpoints.advance(true), Ok(Progress::Done)));
     }
@@ -324,8 +323,7 @@ mod tests {
     fn a_failure_is_told_once_and_the_next_time_is_another_try() {
         let (dir, connection) = database();
         let path = file::path(dir.path(), 0);
-        // A connection that may not write cannot move pages, and a device that stores nothing
-        // cannot be synced.
+        // A read-only connection cannot checkpoint, and `/dev/null` cannot be fsynced.
         let of_a_reader = |target: &mut Target| {
             let reader = file::open_reader(&path, 64).expect("opens");
             target.connection = reader;

@@ -1,8 +1,8 @@
-//! Adds rows of earlier transactions to the index.
+//! Deferred indexing: adds rows inserted by earlier transactions to the on-disk key index.
 //!
-//! Promises: rows are added once there are enough of them, many with one statement (unfiled.rs says
-//! when and which); a row that was removed meanwhile is left out; from time to time the file notes
-//! up to where its index is complete, so that the next start reads few rows.
+//! Guarantees: rows are indexed in batches with multi-row statements, and deleted rows are skipped.
+//! The watermark below which all rows are indexed is persisted periodically, which keeps startup
+//! recovery short.
 
 use crate::protocol::id::{ItemKey, Partition};
 use crate::sqlite::files::file;
@@ -11,8 +11,8 @@ use crate::sqlite::{Shared, file_of};
 
 use super::tools::{FILED_TOGETHER, Tools};
 
-/// Adds rows to the index if it lacks too many, and returns them. `gone` are the rows that this
-/// transaction has removed from the table.
+/// Indexes a batch of rows if too many are unindexed, and returns them. `deleted` lists the rows
+/// that this transaction has deleted.
 pub fn file(
     tools: &mut Tools<'_>,
     unfiled: &Unfiled,
@@ -50,7 +50,8 @@ pub fn file(
     tools.hand = hand;
     tools.filed_since_note += due.len();
     if tools.filed_since_note >= unfiled.bounds().rows_a_note() {
-        // New rows of this transaction get higher ids than all others.
+        // Rows inserted by this transaction get higher ids than all existing rows, so they stay
+        // above the watermark.
         let least = unfiled.least_id(&due).unwrap_or(tools.next_id);
         file::set_number(tools.statements.connection, FILED_BELOW, least.cast_unsigned())?;
         tools.filed_since_note = 0;
@@ -69,7 +70,8 @@ fn file_one(tools: &mut Tools<'_>, row: &Entry, shared: &Shared) -> rusqlite::Re
         .prepare_cached("UPDATE places SET id = ?3 WHERE partition = ?1 AND key = ?2 AND id <> ?3")?
         .execute(place)?;
     if changed == 1 {
-        // A lookup missed the older row once, and the item was made anew.
+        // The key was already indexed, so an earlier lookup missed its row because of index
+        // corruption.
         let file = file_of(row.partition, shared.files());
         shared.suspect_text(file, "the index knows an older row of an item");
     }

@@ -1,25 +1,21 @@
-//! A Bloom filter (Bloom, 1970) of the keys in the index: it spares the writer the search for a new
-//! item's row where it says that the index lacks the key.
+//! Bloom filter (Bloom, 1970) over the on-disk key index, which lets inserts skip the index lookup.
 //!
-//! Searching for a row that does not exist costs as much as writing one: each level of the index is
-//! a page, and in a large store the last one comes from the system every time. Stores that keep
-//! their rows in many sorted runs have such filters for their reads (Bigtable, 2006); here the
-//! writes of new items look for rows that do not exist.
+//! Looking up a missing key costs as much as writing a row, because in a large store the index's
+//! leaf page is rarely in SQLite's cache. LSM stores use such filters for reads (Bigtable, 2006);
+//! here they speed up the read that precedes each write.
 //!
-//! Promises: a key that is in the index is never ruled out. To ensure this, no key is ruled out
-//! until the whole index was read once: some keys after each transaction that has looked up a key
-//! in vain. Keys that are filed meanwhile and afterwards are added when they are filed. Memory is
-//! [`BYTES`] for each file and no more. Not promised: that all other keys are ruled out. Added keys
-//! stay until the store is opened again, and the fuller the filter, the more often it cannot rule
-//! out a new key: one in ten thousand with a million keys in a file, more than one in four with ten
-//! million.
+//! Guarantees: there are no false negatives. The filter excludes no key until it has loaded the
+//! entire index, one batch after each transaction with an index miss. Newly indexed keys are added
+//! as they are indexed. Memory use is [`FILTER_BYTES`] per file.
 //!
-//! All bits of a key lie in one line of the processor's cache (Putze, Sanders and Singler, *Cache-,
-//! Hash- and Space-Efficient Bloom Filters*, 2007): the cost of a lookup is the access to memory,
-//! and bits all over the filter would need one each.
+//! Keys are not removed until the store is reopened. The false positive rate is one in ten thousand
+//! with a million keys per file, and over one in four with ten million.
 //!
-//! Only the file's writer changes the filter and the index. The leader of a strict item reads it
-//! before each write, and asks the filter first, too.
+//! The filter is blocked: all bits of a key are in one CPU cache line, so a lookup costs one memory
+//! access (Putze, Sanders and Singler, *Cache-, Hash- and Space-Efficient Bloom Filters*, 2007).
+//!
+//! Only the writer thread modifies the filter. Raft leaders also query it when they read an item
+//! before writing it.
 
 use std::hash::BuildHasher;
 
@@ -28,35 +24,36 @@ use rusqlite::{Connection, ffi};
 
 use crate::protocol::id::Partition;
 
-/// How much memory a filter takes: ten bits for each of three million keys.
+/// Size of one Bloom filter: ten bits per key for three million keys.
 pub const BYTES: usize = 4 << 20;
 
-/// How many bits a key sets, all in one line. With more bits the filter rules out more while there
-/// are few keys, and less when there are many.
+/// Number of bits set per key. More bits lower the false positive rate of a sparse filter and raise
+/// that of a full one.
 const BITS_A_KEY: u32 = 5;
 
-/// A line of the processor's cache.
+/// One 512-bit block of the Bloom filter, the size of a CPU cache line.
 type Line = [u64; 8];
 const LINES: usize = BYTES / size_of::<Line>();
 
-/// The highest bits of a key's hash select the line, and nine other bits each bit in it.
+/// The 64-bit hash must suffice: its top bits select the cache line, and nine further bits select
+/// each bit in it.
 const _: () = assert!(LINES.is_power_of_two() && LINES.trailing_zeros() + 9 * BITS_A_KEY <= 64);
 
-/// How many keys are read at once: four or five pages of the index, which take some tens of
-/// microseconds where the system has them in memory.
+/// Number of keys loaded into the filter per batch: four or five index pages, which take tens of
+/// microseconds if cached.
 const READ_TOGETHER: usize = 256;
 
-/// How far the index has been read.
+/// Progress of loading the key index into the Bloom filter.
 enum Reading {
-    /// Up to this key of this partition.
+    /// The index has been loaded up to and including this partition and key.
     After(i64, Vec<u8>),
-    /// To its end: a key that is not in the filter is not in the index.
+    /// The entire index has been loaded, so a key missing from the filter is not in the index.
     Done,
-    /// The index cannot be read, so no key is ever ruled out.
+    /// Reading the index failed, so the filter never excludes a key.
     GivenUp,
 }
 
-/// The keys that may be in the index of one file.
+/// A blocked Bloom filter over the key index of one database file.
 pub struct Filter {
     lines: Vec<Line>,
     hasher: RandomState,
@@ -66,17 +63,17 @@ pub struct Filter {
 impl Default for Filter {
     fn default() -> Self {
         Filter {
-            // The system gives zeroed memory when it is touched.
+            // The OS allocates zeroed pages lazily, so unused parts of the filter cost no memory.
             lines: vec![[0; 8]; LINES],
             hasher: RandomState::default(),
-            // No item has an empty key.
+            // Item keys are never empty, so this cursor precedes all of them.
             reading: Reading::After(0, Vec::new()),
         }
     }
 }
 
 impl Filter {
-    /// The line of a key, and its bits in that line.
+    /// Returns the index of the key's cache line and the key's bit mask within it.
     fn bits(&self, partition: u32, key: &[u8]) -> (usize, Line) {
         let hash = self.hasher.hash_one((partition, key));
         let mut bits = [0; 8];
@@ -100,30 +97,31 @@ impl Filter {
         words.all(|(word, bits)| word & bits == bits)
     }
 
-    /// Whether the index certainly lacks this key.
+    /// Returns true if the key is definitely not in the index. Always false until the filter is
+    /// fully loaded.
     pub fn rules_out(&self, partition: Partition, key: &[u8]) -> bool {
         matches!(self.reading, Reading::Done) && !self.contains(partition.0, key)
     }
 
-    /// Whether reading more of the index would help.
+    /// Returns whether part of the index remains to be loaded.
     #[cfg(test)]
     fn can_learn(&self) -> bool {
         matches!(self.reading, Reading::After(..))
     }
 
-    /// Adds a key before it is filed. It does no harm if the key is not filed after all.
+    /// Adds a key that is about to be indexed. A rollback afterwards only causes a false positive.
     pub fn add(&mut self, partition: Partition, key: &[u8]) {
         self.insert(partition.0, key);
     }
 
-    /// Reads some more keys of the index. No transaction may be under way. After an error it reads
-    /// no more.
+    /// Loads the next batch of index keys into the filter. Must be called outside a transaction. An
+    /// error disables the filter.
     pub fn learn(&mut self, connection: &Connection) -> rusqlite::Result<()> {
         let Reading::After(partition, key) = &self.reading else {
             return Ok(());
         };
         let (partition, key) = (*partition, key.clone());
-        // This stays so unless the read succeeds.
+        // Assume failure, so that any early return below disables the filter.
         self.reading = Reading::GivenUp;
         let mut select = connection.prepare_cached(
             "SELECT partition, key FROM places WHERE (partition, key) > (?1, ?2)
@@ -138,7 +136,7 @@ impl Filter {
             if (partition, key) <= (last.0, &last.1[..]) {
                 return Err(out_of_order());
             }
-            // A number that is no partition belongs to no item's key.
+            // Skip out-of-range partition numbers, which cannot belong to an item.
             if let Ok(partition) = u32::try_from(partition) {
                 self.insert(partition, key);
             }
@@ -148,9 +146,8 @@ impl Filter {
             last.1.extend_from_slice(key);
             read += 1;
         }
-        // Reading continues after the last key but one. If the last key is damaged and looks larger
-        // than it is, all keys up to that value would be skipped; its neighbour in the next read
-        // shows this.
+        // Resume from the second-to-last key. If corruption made the last key too large, resuming
+        // from it would skip keys, whereas rereading it exposes the bad order.
         self.reading = match read {
             READ_TOGETHER => Reading::After(last_but_one.0, last_but_one.1),
             _ => Reading::Done,
@@ -168,7 +165,7 @@ fn out_of_order() -> rusqlite::Error {
 mod tests {
     use super::*;
 
-    /// An index of this many keys, and a filter that has read none of them.
+    /// Creates an index with `key_count` keys and an empty Bloom filter.
     fn index(keys: u32) -> (Connection, Filter) {
         let connection = Connection::open_in_memory().expect("opens");
         connection
@@ -215,8 +212,8 @@ mod tests {
         }
     }
 
-    /// How many of two hundred thousand keys that were never filed a filter of this many keys does
-    /// not rule out.
+    /// Counts the false positives among 200,000 absent keys, for a filter that contains `key_count`
+    /// keys.
     fn let_through(keys: u32) -> usize {
         let mut filter = Filter { reading: Reading::Done, ..Filter::default() };
         (0..keys).for_each(|number| filter.insert(number % 256, &number.to_be_bytes()));
@@ -227,7 +224,7 @@ mod tests {
 
     #[test]
     fn a_million_keys_leave_little_to_be_asked_for() {
-        // In theory evenly spread bits let one in ten thousand through.
+        // The theoretical false positive rate is one in ten thousand.
         let asked_for = let_through(1_000_000);
         assert!(asked_for <= 40, "{asked_for} of 200,000");
     }
@@ -238,7 +235,7 @@ mod tests {
         let mut next = 2_000;
         for _ in 0..20 {
             filter.learn(&connection).expect("reads");
-            // One key in each partition.
+            // Add one key per partition, so that keys land both before and after the load cursor.
             for _ in 0..3 {
                 let (partition, key) = place(next);
                 filter.add(partition, &key);
@@ -263,7 +260,8 @@ mod tests {
             }
             made.execute("VACUUM INTO ?1", [path.to_str().expect("text")]).expect("copies");
             let mut bytes = std::fs::read(&path).expect("reads");
-            // Pages keep copies of cells that have moved, too.
+            // Corrupt every occurrence of the key, because SQLite pages can retain stale copies of
+            // moved cells.
             let copies = bytes.windows(8).enumerate();
             let copies = copies.filter(|(_, bytes)| *bytes == key(rotten));
             let copies: Vec<usize> = copies.map(|(at, _)| at).collect();

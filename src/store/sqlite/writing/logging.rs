@@ -1,21 +1,20 @@
-//! The log of changed items: it is written with the rows, and old entries are deleted a few at a
-//! time.
+//! The change log behind the change feed of eventual tables. Records are written with their rows
+//! and expired in small batches.
 //!
-//! A file numbers the changes of all tables that keep them. It has these tables for that:
+//! Each database file has one sequence for all tables, and three SQL tables:
 //!
 //! ```text
 //! changes(table_id, sequence, item, partition, state, key)
-//!                                       a change: where the row lies, and the first bytes of the
-//!                                       hash of its state
-//! turns(table_id, at_us, sequence)      the table's last change at some times. All changes after
-//!                                       the first one are kept; its time is 0 where there was
-//!                                       nothing before
+//!     one change: the row id and a prefix of the row's state hash
+//! turns(table_id, at_us, sequence)
+//!     periodic time markers with the table's latest sequence number. All changes after
+//!     the oldest marker are retained; its time is 0 if the file was empty then
 //! agreed(partition, class, log, theirs, mine, period)
-//!                                       where another store's log was when both held the same
+//!     sync points: a peer's and the local sequence number when both replicas were equal
 //! ```
 //!
-//! Promises: a change is written by the commit that makes it; a number is never given twice in the
-//! life of a store's log; other tables pay nothing.
+//! Guarantees: a record is written in the same commit as its change. Sequence numbers are never
+//! reused within a store incarnation. Tables without a change feed have no overhead.
 
 use rusqlite::{Connection, OptionalExtension};
 
@@ -26,10 +25,11 @@ use crate::protocol::siblings::StateHash;
 use crate::sqlite::files::file;
 use crate::{PLACES_A_TURN, TURNS};
 
-/// How many changes are deleted at a time: this takes the file's writer some milliseconds.
+/// Number of expired change records deleted per batch, which takes the writer a few milliseconds.
 const MAX_FORGOTTEN: i64 = 4_096;
 
-/// The name of a number in the file: the last number of a change, or a greater one.
+/// Name of the store property that preserves the change log's highest sequence number when records
+/// are deleted.
 const LAST_CHANGE: &str = "last_change";
 
 const SCHEMA: &str = "
@@ -56,14 +56,14 @@ const SCHEMA: &str = "
         PRIMARY KEY(partition, class, log, theirs)) WITHOUT ROWID;
 ";
 
-/// The short form of a state's hash in the log.
+/// Returns the first 64 bits of a state hash, as stored in the change log.
 pub fn brief(state: StateHash) -> i64 {
     let mut first = [0; 8];
     first.copy_from_slice(&state.0[..8]);
     i64::from_le_bytes(first)
 }
 
-/// The tables that have changes in the log.
+/// Returns the ids of the tables that have records in the change log.
 fn tables(connection: &Connection) -> rusqlite::Result<Vec<i64>> {
     let mut next =
         connection.prepare_cached("SELECT min(table_id) FROM changes WHERE table_id > ?1")?;
@@ -76,7 +76,7 @@ fn tables(connection: &Connection) -> rusqlite::Result<Vec<i64>> {
     Ok(tables)
 }
 
-/// Makes the log's tables where a file lacks them, and returns the last number of a change.
+/// Creates the change log's tables if necessary, and returns the latest sequence number.
 pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     connection.execute_batch(SCHEMA)?;
     let mut head = file::number(connection, LAST_CHANGE)?.unwrap_or_default();
@@ -88,12 +88,12 @@ pub fn open(connection: &Connection) -> rusqlite::Result<u64> {
     Ok(head)
 }
 
-/// Sets the tables whose changes are kept, and deletes some of the old ones. Returns the last
-/// number.
+/// Sets which tables have a change feed, and deletes a batch of expired records. Returns the latest
+/// sequence number.
 pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u64> {
     let connection = tools.statements.connection;
     if tools.kept.is_empty() && !retention.tables.is_empty() {
-        // A release that does not know the log would leave gaps in it.
+        // Lock out releases without a change log, whose writes would leave gaps in it.
         file::raise_schema(connection, file::WITH_NEWER_ROWS)?;
     }
     tools.kept = retention.tables.iter().map(|(table, _)| *table).collect();
@@ -103,7 +103,7 @@ pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u6
         turns.query_map([table], |row| row.get(0))?.collect()
     };
     let now_us = retention.now_us.cast_signed();
-    // A file that never had a row has missed no change.
+    // If the file has never had a row, its change log is complete from time 0.
     let is_fresh =
         tools.last_change == 0 && !connection.prepare("SELECT 1 FROM items")?.exists([])?;
     let begun_us = if is_fresh { 0 } else { now_us };
@@ -116,8 +116,8 @@ pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u6
         let turns = begun(table)?;
         match turns.last() {
             None => {
-                // A reader that read the table's changes in an earlier period of keeping them is
-                // behind this number.
+                // Skip a sequence number, so that cursors from an earlier period in which the feed
+                // was enabled count as too old.
                 tools.last_change += 1;
                 file::set_number(connection, LAST_CHANGE, tools.last_change)?;
                 connection
@@ -126,8 +126,8 @@ pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u6
                     )?
                     .execute((table, begun_us, tools.last_change.cast_signed()))?;
             }
-            // This is the table's last change and not the file's: a reader that has all changes of
-            // this table misses nothing when other tables change.
+            // Record the table's latest sequence number, not the file's, so that writes to other
+            // tables do not expire an up-to-date cursor.
             Some(last_us) if now_us >= last_us + for_us / TURNS as i64 => {
                 connection
                     .prepare_cached(
@@ -152,7 +152,8 @@ pub fn keep(tools: &mut Tools<'_>, retention: &Retention) -> rusqlite::Result<u6
     Ok(tools.last_change)
 }
 
-/// Forgets the changes of all tables that do not keep them any more.
+/// Deletes the time markers and a batch of change records of each table that no longer has a change
+/// feed.
 fn forget_others(tools: &mut Tools<'_>) -> rusqlite::Result<()> {
     let connection = tools.statements.connection;
     let is_kept = |table: &i64| tools.kept.contains(&TableId(table.cast_unsigned()));
@@ -167,8 +168,8 @@ fn forget_others(tools: &mut Tools<'_>) -> rusqlite::Result<()> {
     left.into_iter().try_for_each(|table| forget(tools, table, i64::MAX))
 }
 
-/// Since when all changes of a table are kept, in microseconds since the Unix epoch, and after
-/// which number.
+/// Returns the time (Unix microseconds) and sequence number after which all of a table's changes
+/// are retained, or `None` if it has no change feed.
 pub fn floor(connection: &Connection, table: i64) -> rusqlite::Result<Option<(i64, i64)>> {
     connection
         .prepare_cached(
@@ -178,7 +179,7 @@ pub fn floor(connection: &Connection, table: i64) -> rusqlite::Result<Option<(i6
         .optional()
 }
 
-/// Deletes the first changes up to a number.
+/// Deletes one batch of a table's oldest change records, with sequence numbers of at most `up_to`.
 fn forget(tools: &mut Tools<'_>, table: i64, up_to: i64) -> rusqlite::Result<()> {
     let connection = tools.statements.connection;
     let first = connection
@@ -187,7 +188,7 @@ fn forget(tools: &mut Tools<'_>, table: i64, up_to: i64) -> rusqlite::Result<()>
     if first.is_none_or(|first| first > up_to) {
         return Ok(());
     }
-    // The change with the greatest number may be deleted with them, so that number is stored.
+    // Persist the latest sequence number first, because the record that holds it may be deleted.
     file::set_number(connection, LAST_CHANGE, tools.last_change)?;
     connection
         .prepare_cached(
@@ -199,7 +200,7 @@ fn forget(tools: &mut Tools<'_>, table: i64, up_to: i64) -> rusqlite::Result<()>
         .map(drop)
 }
 
-/// Writes a change to the log.
+/// Appends a record to the change log.
 pub fn log(
     statements: &mut Statements<'_>,
     sequence: u64,
@@ -218,7 +219,8 @@ pub fn log(
     Ok(())
 }
 
-/// Notes where another log was when both stores held the same in these partitions.
+/// Records the peer's and the local change log positions at which partitions were in sync, and
+/// prunes old sync points.
 pub fn note_agreed(
     connection: &Connection,
     log: u64,

@@ -1,7 +1,7 @@
-//! Writing: each file has a thread ([`writer`]) that makes transactions ([`batch`], [`filing`]) of
-//! the submitted changes ([`change`]). From one transaction to the next it keeps its [`tools`], a
-//! [`filter`] and the [`times`] of commits. Another thread moves logs into databases
-//! ([`checkpoints`]), and some room on the disk is kept for deletions ([`reserve`]).
+//! The store's write path. Each database file has a [`writer`] thread that groups queued writes
+//! ([`write_op`]) into transactions ([`batch`]) and updates the key index lazily ([`indexing`]). It
+//! keeps prepared [`statements`], a [`bloom_filter`] and a [`commit_latency`] histogram. A separate
+//! thread runs WAL [`checkpoints`], and [`disk_reserve`] keeps space free for deletions.
 
 pub mod batch;
 pub mod change;

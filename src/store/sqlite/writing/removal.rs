@@ -1,4 +1,4 @@
-//! The part of a transaction that removes rows and hints.
+//! Deletion of rows and hints within a write transaction.
 
 use super::batch::{Batch, Unreadable};
 use crate::protocol::effect::{HintId, LeafChange};
@@ -7,8 +7,8 @@ use crate::protocol::siblings::StateHash;
 use crate::sqlite::Shared;
 
 impl Batch<'_, '_> {
-    /// Removes a row if its state is this one. Returns its former leaf, and whether the row is
-    /// gone.
+    /// Deletes a row if its state hash equals `state`. Returns the Merkle leaf change, if any, and
+    /// whether the row is now absent.
     fn remove_at(
         &mut self,
         partition: Partition,
@@ -18,7 +18,8 @@ impl Batch<'_, '_> {
     ) -> rusqlite::Result<(Option<LeafChange>, bool)> {
         let held = match self.hold(partition, key)? {
             Ok(held) => held,
-            // The given state was read whole, so this row has another one.
+            // Keep the row: the expected hash came from a readable row, so an unreadable one cannot
+            // match.
             Err(unreadable) => {
                 shared.note_unreadable(partition, key, &unreadable.damage);
                 return Ok((None, false));
@@ -57,7 +58,8 @@ impl Batch<'_, '_> {
                         return Ok(None);
                     }
                 }
-                // The delivered state was read whole, so this row has another one.
+                // Keep the hint: the delivered state came from a readable row, so an unreadable one
+                // cannot match.
                 Err(unreadable) => {
                     shared.note_unreadable(partition, key, &unreadable.damage);
                     return Ok(None);
@@ -69,7 +71,8 @@ impl Batch<'_, '_> {
         )?;
         let deleted = delete.execute((id.sequence, partition.0, key.as_bytes()))?;
         drop(delete);
-        // A hint that was dropped before says nothing about the row.
+        // Delete the row only if this call removed the hint. An already deleted hint proves nothing
+        // about the current row.
         let (Some(delivered), 1..) = (then_drop, deleted) else {
             return Ok(None);
         };
@@ -121,7 +124,7 @@ impl Batch<'_, '_> {
         Ok(())
     }
 
-    /// Deletes a row from the table, and from the index if it is there.
+    /// Deletes a row and its key index entry, if it has one.
     pub(super) fn delete(
         &mut self,
         id: i64,

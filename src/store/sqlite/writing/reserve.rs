@@ -1,11 +1,12 @@
-//! Keeps some room on the disk for changes that make room.
+//! Reserves disk space for the writes that free space.
 //!
-//! A deletion has to be written before any space is freed, and so has the removal of a table. On a
-//! disk that is full to the last byte nothing could ever get smaller, so values are refused a
-//! little earlier. Promises: while no other program fills the disk, deletions, the node's own
-//! records and the reaping of deleted items find most of this room ([`MAX_BYTES`]), and the log can
-//! be moved into the database; values are accepted again as soon as there is room on the disk, or
-//! within the file once enough of it was freed.
+//! Deleting an item or dropping a table requires a write, so a completely full disk could never
+//! recover. Writes that add values are therefore rejected slightly earlier.
+//!
+//! Guarantees: unless another process fills the disk, most of the reserve (up to
+//! [`MAX_RESERVE_BYTES`]) remains for deletions, metadata and tombstone GC, and the WAL can be
+//! checkpointed. Values are accepted again as soon as there is free space on the disk, or enough
+//! free pages in the database file.
 
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -13,43 +14,45 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use super::change::Change;
 use crate::protocol::replica::Mutation;
 
-/// How much room is kept: this part of the disk,
+/// The reserve for deletions is 1/16 of the disk size, up to `MAX_RESERVE_BYTES`.
 const SHARE: u64 = 16;
-/// and no more than this, some ten thousand deletions between two checkpoints.
+/// Maximum disk space reserved for deletions: enough for about ten thousand between two
+/// checkpoints.
 const MAX_BYTES: u64 = 64 << 20;
-/// How much is written at most before the disk is checked again, since other programs fill it, too.
+/// Maximum number of bytes written before free space is checked again, since other processes also
+/// use the disk.
 const MAX_UNSEEN_BYTES: u64 = 8 << 20;
 
-/// The disk, which all writers of a store share.
+/// Tracks the disk space available to all writers of a store.
 pub struct Disk {
     folder: PathBuf,
-    /// How many bytes the logs hold, by which the databases may grow.
+    /// Total size of the pages in all WALs, by which checkpoints may grow the databases.
     logged: AtomicU64,
 }
 
-/// How much room there is for values.
+/// The disk space available to writes that add values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Room {
-    /// Room for this many bytes, until the disk is checked again.
+    /// This many bytes may be written before free space is checked again.
     Left(u64),
-    /// No room, as long as the logs hold this much.
+    /// No values may be written until space is freed or the WALs are checkpointed.
     Spent,
 }
 
 impl Disk {
-    /// The disk that holds this folder.
+    /// Creates a monitor for the file system that contains `dir`.
     pub fn new(folder: &Path) -> Self {
         Disk { folder: folder.to_owned(), logged: AtomicU64::new(0) }
     }
 
-    /// Notes that the size of a writer's log has changed.
+    /// Records a change in the size of one writer's WAL.
     pub fn note_logged(&self, before: u64, now: u64) {
         self.logged.fetch_add(now.wrapping_sub(before), Ordering::Relaxed);
     }
 
-    /// Checks how much room there is, with `inside` bytes free within the file.
+    /// Computes the write budget from the free disk space and the free pages in the database file.
     pub fn look(&self, inside: u64) -> Room {
-        // If the system does not tell the free space, SQLite reports when the disk is full.
+        // If free space is unknown, allow writes and rely on SQLite's disk-full error.
         let disk = rustix::fs::statvfs(&self.folder);
         let Some(disk) = disk.ok().filter(|disk| disk.f_blocks > 0) else {
             return Room::Left(MAX_UNSEEN_BYTES);
@@ -60,15 +63,17 @@ impl Disk {
     }
 }
 
-/// How much room there is on a disk of this size.
+/// Computes the write budget after subtracting the reserve and the growth expected from
+/// checkpoints.
 fn room(free: u64, size: u64, logged: u64, inside: u64) -> Room {
     let reserve = (size / SHARE).min(MAX_BYTES);
-    // Rows that fit into the file lengthen only the log, which is emptied again.
+    // Rows that fit into free pages grow only the WAL, and only temporarily, so half the reserve
+    // suffices.
     let (floor, grows) = match inside > reserve {
         true => (reserve / 2, logged.saturating_sub(inside)),
         false => (reserve, logged),
     };
-    // Rows are written to the log first, and then to the database as well.
+    // Allow for write amplification: each row is written to the WAL and then to the database.
     let left = free.saturating_sub(floor + grows) / 4;
     match left >= reserve / 64 && left > 0 {
         true => Room::Left(left.min(MAX_UNSEEN_BYTES)),
@@ -76,7 +81,8 @@ fn room(free: u64, size: u64, logged: u64, inside: u64) -> Room {
     }
 }
 
-/// Whether a change adds values, for which there may be no room. All others make room, or are few.
+/// Returns whether a write adds values and so needs disk budget. Other writes free space or are
+/// rare.
 pub fn brings_values(change: &Change) -> bool {
     let has_values = |set: &crate::protocol::siblings::SiblingSet| {
         set.siblings().any(|(_, version)| version.value.is_some())
@@ -109,7 +115,7 @@ mod tests {
         assert_eq!(disk(10, 0, 2), Room::Spent);
         assert_eq!(disk(9, 8, 20), Room::Left(MIB), "it fits into the file");
         assert_eq!(disk(5, 0, 20), Room::Spent);
-        // Of a large disk only a small part is kept.
+        // On a large disk, the reserve is capped at `MAX_RESERVE_BYTES`.
         let large = 1 << 40;
         assert_ne!(room(MAX_BYTES + 4 * MIB, large, 0, 0), Room::Spent);
         assert_eq!(room(MAX_BYTES, large, 0, 0), Room::Spent);

@@ -1,10 +1,10 @@
-//! Measures how long commits take, for operators who watch disks.
+//! Commit latency histogram, for monitoring disk performance.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use super::super::super::{COMMIT_MS, Figures};
 
-/// Commits by how long they took.
+/// Histogram of commit latencies.
 #[derive(Default)]
 pub(crate) struct CommitTimes {
     by_ms: [AtomicU64; COMMIT_MS.len() + 1],
@@ -12,7 +12,7 @@ pub(crate) struct CommitTimes {
 }
 
 impl CommitTimes {
-    /// Counts a commit that took this long.
+    /// Records the latency of one commit.
     pub fn count(&self, took_ns: u64) {
         let place =
             COMMIT_MS.partition_point(|bound_ms| u64::from(*bound_ms) * 1_000_000 < took_ns);
@@ -20,7 +20,7 @@ impl CommitTimes {
         self.total_us.fetch_add(took_ns / 1_000, Ordering::Relaxed);
     }
 
-    /// Writes the counts into the store's figures.
+    /// Copies the histogram into the store's statistics.
     pub fn tell(&self, figures: &mut Figures) {
         for (figure, count) in figures.commits_by_ms.iter_mut().zip(&self.by_ms) {
             *figure = count.load(Ordering::Relaxed);

@@ -1,10 +1,8 @@
-//! What a writer keeps from batch to batch: statements, how far it has filed, and memory for
-//! encoding rows.
+//! Prepared statements and other state that a writer keeps between batches.
 //!
-//! Promises: each statement is prepared when it is first needed, and then kept for as long as the
-//! connection: taking a statement out of a cache and putting it back would cost a small batch a
-//! tenth of its instructions. Rare statements are prepared from the connection's own cache, where
-//! they are needed.
+//! Frequent statements are prepared on first use and live as long as the connection, because going
+//! through the statement cache would cost a small batch a tenth of its instructions. Rare
+//! statements use the connection's cache.
 
 use std::collections::BTreeSet;
 
@@ -18,11 +16,11 @@ use crate::sqlite::strict::changes::Groups;
 use crate::sqlite::strict::logs;
 use crate::sqlite::unfiled::Hand;
 
-/// How many rows one statement adds to the index: beginning and ending a statement costs as much as
-/// a row does.
+/// Number of rows indexed per `INSERT` statement. The per-statement overhead equals the cost of one
+/// row.
 pub const FILED_TOGETHER: usize = 16;
 
-/// One statement.
+/// A SQL statement that is prepared on first use.
 pub struct Kept<'c> {
     connection: &'c Connection,
     sql: &'static str,
@@ -34,7 +32,7 @@ impl<'c> Kept<'c> {
         Kept { connection, sql, statement: None }
     }
 
-    /// The statement, ready to run.
+    /// Returns the statement, preparing it if necessary.
     pub fn get(&mut self) -> rusqlite::Result<&mut Statement<'c>> {
         match &mut self.statement {
             Some(statement) => Ok(statement),
@@ -43,42 +41,41 @@ impl<'c> Kept<'c> {
     }
 }
 
-/// All statements.
+/// The SQL statements that a writer runs frequently.
 pub struct Statements<'c> {
-    /// For rare statements.
+    /// The write connection, for statements that are too rare to keep prepared.
     pub connection: &'c Connection,
     pub begin: Kept<'c>,
     pub commit: Kept<'c>,
-    /// Finds a row and its id by the index.
+    /// Selects a row and its id through the key index.
     pub select: Kept<'c>,
-    /// Finds a row's id by the index.
+    /// Selects a row's id from the key index.
     pub find: Kept<'c>,
-    /// Finds a row by its id.
+    /// Selects an item row by row id.
     pub select_at: Kept<'c>,
-    /// Adds a row.
+    /// Inserts an item row.
     pub insert: Kept<'c>,
-    /// Replaces a row.
+    /// Overwrites an item row by row id.
     pub update: Kept<'c>,
-    /// Adds a row to the index, unless another row has that key there.
+    /// Inserts one key index entry, unless the key is already indexed.
     pub file: Kept<'c>,
-    /// Adds [`FILED_TOGETHER`] rows to the index.
+    /// Inserts [`INDEX_ROWS_PER_STATEMENT`] key index entries.
     pub file_many: Kept<'c>,
-    /// Writes a row's change to the log.
+    /// Appends a record to the change log.
     pub log: Kept<'c>,
-    /// Writes an entry to the log of a strict group.
+    /// Appends an entry to a Raft log.
     pub insert_entry: Kept<'c>,
-    /// Keeps what strict groups remember of requests.
+    /// Inserts a row of responses into the deduplication table.
     pub insert_answers: Kept<'c>,
-    /// Finds the next row of such answers.
+    /// Selects the next row of the deduplication table, for garbage collection.
     pub next_answers: Kept<'c>,
-    /// Finds a key that a context has dropped.
+    /// Looks up an idempotency key that was evicted from an item's causal context.
     pub find_older: Kept<'c>,
-    /// Keeps such a key.
+    /// Stores an idempotency key that was evicted from an item's causal context.
     pub keep_older: Kept<'c>,
 }
 
 impl<'c> Statements<'c> {
-    /// Begins with no statement prepared.
     fn new(connection: &'c Connection) -> Self {
         let kept = |sql| Kept::new(connection, sql);
         Statements {
@@ -112,35 +109,35 @@ impl<'c> Statements<'c> {
     }
 }
 
-/// All that a writer keeps.
+/// State that a writer thread keeps between transactions.
 pub struct Tools<'c> {
     pub statements: Statements<'c>,
-    /// The id of the next row that is made.
+    /// Row id for the next inserted item.
     pub next_id: i64,
-    /// Where filing continues.
+    /// The position in the key space at which deferred indexing resumes.
     pub hand: Hand,
-    /// How many rows were filed since `FILED_BELOW` was noted.
+    /// Number of rows indexed since the indexing watermark was last persisted.
     pub filed_since_note: usize,
-    /// The memory in which rows are encoded.
+    /// Reusable buffer for encoding rows.
     pub buffer: Vec<u8>,
-    /// The tables whose changes are kept, and the number of the last change.
+    /// The tables whose writes are recorded in the change log.
     pub kept: BTreeSet<TableId>,
     pub last_change: u64,
-    /// What is known of the keys that contexts have dropped; none until it is needed.
+    /// Cached state of the table of evicted idempotency keys. `None` until first use.
     pub older: Option<OlderKeys>,
-    /// The groups of a strict file; none until they are read.
+    /// The Raft group state, in the strict store only. `None` until first use.
     pub groups: Option<Groups>,
 }
 
 impl<'c> Tools<'c> {
-    /// Forgets the memory of one huge row.
+    /// Frees the encoding buffer if a very large row has grown it beyond the batch size limit.
     pub fn give_back_room(&mut self) {
         if self.buffer.capacity() > MAX_BATCH_BYTES {
             self.buffer = Vec::new();
         }
     }
 
-    /// The tools of a new writer.
+    /// Creates the initial state of a writer thread.
     pub fn new(connection: &'c Connection, next_id: i64, last_change: u64) -> Self {
         Tools {
             statements: Statements::new(connection),
@@ -154,7 +151,7 @@ impl<'c> Tools<'c> {
             groups: None,
         }
     }
-    /// The groups of a strict file. The inner error says what is damaged.
+    /// Returns the Raft group state, loading it on first use. The inner error reports corruption.
     pub fn groups(&mut self) -> rusqlite::Result<Result<&mut Groups, StoreError>> {
         if self.groups.is_none() {
             match Groups::load(self.statements.connection)? {

@@ -1,21 +1,17 @@
-//! The thread that writes one file.
+//! The writer thread of one database file.
 //!
-//! Promises: all changes that wait when a commit ends form the next transaction, with no delay
-//! added; changes take effect, and are answered, in the order they were submitted; a change is
-//! answered after the COMMIT that holds it has returned, and only with an error if that failed.
-//! Requests that only read are done in their turn, between two transactions.
+//! Guarantees: the writes that queue up during one commit form the next transaction (group commit),
+//! with no added delay unless all are deferrable. Writes are applied and acknowledged in submission
+//! order, and only after their COMMIT has succeeded. Ordered reads run between transactions.
 //!
-//! A change that cannot be made (a damaged row) fails alone. When SQLite fails in the middle of a
-//! batch, all of it is rolled back. If the disk was full, all changes of the batch are answered so;
-//! otherwise each is tried in a transaction of its own, so that one damaged page fails only the
-//! changes that need it. The log says when the disk is full, and when there is room again, and is
-//! silent in between.
+//! A write to a corrupt row fails without affecting the others. A SQLite error rolls back the
+//! entire batch. If the disk is full, all its writes fail. Otherwise each is retried in its own
+//! transaction, so that a corrupt page fails only the writes that touch it. A full disk is logged
+//! once, and again when space is available.
 //!
-//! After a failed sync the file takes no more changes: the system may have dropped what it could
-//! not write, and would report the next sync as good. [`Options::on_failed_commit`] is called, and
-//! may end the process. What was acknowledged before stays, and reads go on.
-//!
-//! [`Options::on_failed_commit`]: crate::sqlite::Options::on_failed_commit
+//! After an fsync failure the file rejects all writes, because the kernel may have dropped the
+//! dirty pages and would report the next fsync as successful. The `on_failed_commit` callback is
+//! invoked and may exit the process. Acknowledged writes are preserved, and reads continue.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -40,39 +36,38 @@ use crate::sqlite::strict::company::await_company;
 use crate::sqlite::strict::looks::StrictLook;
 use crate::sqlite::{Answer, Durability, Shared};
 
-/// How many changes one transaction may hold: past some hundred, sharing a sync saves nothing more,
-/// and a failed batch is done again one by one.
+/// Maximum number of writes per transaction. Beyond a few hundred, sharing an fsync saves little,
+/// and a failed batch must be retried one write at a time.
 pub const MAX_BATCH: usize = 1024;
 
-/// How many pages the log gathers before they are moved into the database: a page that changes
-/// often is then moved once for all its changes. 32 MiB.
+/// WAL size that triggers a checkpoint (32 MiB). A larger WAL lets one checkpoint absorb more
+/// updates to the same page.
 const CHECKPOINT_PAGES: u64 = 8192;
 
-/// The same limit on a disk without room for values, where a long log would take the room that is
-/// kept for deletions: 1 MiB.
+/// WAL size that triggers a checkpoint on a nearly full disk (1 MiB), so that the WAL does not use
+/// up the space reserved for deletions.
 const SPENT_CHECKPOINT_PAGES: u64 = 256;
-/// From how many pages on a log is emptied to make room for a value.
+/// Minimum WAL size that is worth truncating to free disk space for a write.
 const WORTHWHILE_PAGES: u64 = 32;
 
-/// How many pages the log may reach before a checkpoint waits for readers to finish, instead of
-/// leaving the pages that they still need to the next one.
+/// WAL size at which a checkpoint waits for readers, instead of leaving the pages they need for the
+/// next checkpoint.
 const FORCED_CHECKPOINT_PAGES: u64 = 4 * CHECKPOINT_PAGES;
-/// How long a checkpoint waits for readers; changes wait with it. The store's own readers are done
-/// within moments. Another program that has the file open may keep it for hours, and the log grows
-/// meanwhile.
+/// Maximum time that a checkpoint, and therefore writes, wait for readers. The store's own readers
+/// finish quickly, but an external process may hold a snapshot for hours while the WAL grows.
 const READERS_PATIENCE: Duration = Duration::from_secs(1);
 
-/// For how long no transaction must have met a full disk until the log says that there is room
-/// again: small ones still fit where large ones do not.
+/// Time without disk-full errors before recovery is logged. Avoids flapping when small transactions
+/// fit but large ones do not.
 const FULL_DISK_IS_OVER: Duration = Duration::from_secs(10);
 
-/// Work for a writer.
+/// A request executed by a writer thread.
 pub enum Work {
     Change(Change),
     Look(Look),
 }
 
-/// A request that changes nothing, but has its place among the changes.
+/// A read that runs on the writer thread, so that it is ordered with the writes.
 pub enum Look {
     Derive { partition: Partition, after: Option<ItemKey>, limit: usize },
     CountHintsOf(Partition),
@@ -80,7 +75,7 @@ pub enum Look {
 }
 
 impl Work {
-    /// About how many bytes the work takes in memory.
+    /// Returns the request's approximate size in memory.
     pub fn size_bytes(&self) -> usize {
         match self {
             Work::Change(change) => change.size_bytes(),
@@ -88,13 +83,13 @@ impl Work {
         }
     }
 
-    /// Whether the answer may wait for other work.
+    /// Returns whether the request may be delayed to share an fsync with later writes.
     pub fn may_wait(&self) -> bool {
         matches!(self, Work::Change(Change::Strict(change)) if change.may_wait())
     }
 
-    /// Whether the transaction ends before this work. A request that reads sees what is committed,
-    /// and its answer must not depend on changes that may yet be rolled back.
+    /// Returns whether the current transaction must commit before this request runs. Reads require
+    /// that, so that they never see writes that might be rolled back.
     fn is_apart(&self) -> bool {
         match self {
             Work::Look(_) => true,
@@ -103,61 +98,61 @@ impl Work {
     }
 }
 
-/// A piece of work and the caller that waits for it.
+/// A queued writer request and its completion callback.
 pub struct Job {
     pub work: Work,
     pub answer: Answer,
 }
 
-/// What a writing thread is given besides its connection.
+/// The settings and shared handles passed to a writer thread.
 pub struct Post {
     pub file: u32,
     pub durability: Durability,
     pub queue: Arc<Queue<Job>>,
     pub shared: Arc<Shared>,
-    /// The id of the next row that is made.
+    /// Row id for the next inserted item, as recovered at startup.
     pub next_id: i64,
-    /// The number of the last change.
+    /// The file's latest change log sequence number at startup.
     pub last_change: u64,
-    /// The connections that read on callers' threads beside this writer.
+    /// The inline read connections, whose snapshots the writer invalidates after each commit.
     pub here: Arc<Here>,
-    /// The thread that moves the log.
+    /// Handle to the background WAL checkpoint thread.
     pub checkpoints: Checkpoints,
 }
 
-/// One writing thread's state.
+/// Executes the queued writes of one database file.
 pub struct Writer<'c> {
     post: Post,
     connection: &'c Connection,
     tools: Tools<'c>,
-    /// Why the file takes no more changes.
+    /// The error that put the file into read-only mode, if any.
     broken: Option<StoreError>,
-    /// About how many pages wait in the log.
+    /// Estimated number of WAL pages that have not been checkpointed.
     logged_pages: u64,
-    /// How many bytes may be written before the disk is checked again.
+    /// Bytes that may be written before free disk space is checked again.
     unseen_bytes: u64,
-    /// Whether the disk has room only for changes that make room, see reserve.rs.
+    /// Whether only the disk space reserved for deletions is left.
     is_spent: bool,
-    /// How many of the logged pages a reader still needed when a checkpoint last waited for it.
+    /// Number of WAL pages still pinned by a reader after the last blocking checkpoint.
     held_pages: u64,
-    /// Whether a key was looked up in vain since the filter last read some of the index.
+    /// Whether a key index lookup has missed since the Bloom filter last loaded a batch of keys.
     asked_in_vain: bool,
-    /// When the disk last had no room for a transaction; none once there is room again.
+    /// Time of the last disk-full error, or `None` once the disk has recovered.
     last_full: Option<Stopwatch>,
 }
 
-/// Why a transaction was rolled back.
+/// The stage at which a transaction failed.
 enum RolledBack {
-    /// Nothing of it was written.
+    /// The transaction failed before COMMIT, so nothing was written.
     Work(rusqlite::Error),
-    /// What was written may or may not be on the disk.
+    /// COMMIT failed, so the transaction may or may not be on disk.
     Commit(rusqlite::Error),
 }
 
 type Replies = Vec<Result<StoreReply, StoreError>>;
 
 impl<'c> Writer<'c> {
-    /// A writer that has done nothing yet.
+    /// Creates a writer for the given write connection.
     pub fn new(post: Post, connection: &'c Connection) -> Self {
         Writer {
             tools: Tools::new(connection, post.next_id, post.last_change),
@@ -173,7 +168,8 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Makes changes until the queue is closed and empty. Returns whether the file is sound.
+    /// Processes requests until the queue is closed and empty. Returns false if the file had a
+    /// fatal error.
     pub fn run(mut self) -> bool {
         let mut jobs = VecDeque::new();
         self.note_room();
@@ -186,7 +182,7 @@ impl<'c> Writer<'c> {
         self.broken.is_none()
     }
 
-    /// Makes the first of these changes, as many as a transaction holds, and answers them.
+    /// Runs as many leading jobs as fit in one transaction, and responds to them.
     fn commit_some(&mut self, jobs: &mut VecDeque<Job>) {
         if let Some(error) = &self.broken {
             for job in jobs.drain(..) {
@@ -216,7 +212,7 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Reports a commit to the readers.
+    /// Publishes a commit's effects to the readers.
     fn tell(&self, mut written: Written) {
         let last_change = &self.post.shared.last_changes[self.post.file as usize];
         last_change.store(written.last_change, Ordering::SeqCst);
@@ -225,13 +221,14 @@ impl<'c> Writer<'c> {
         let answers = &self.post.shared.answers;
         answers.remember_since(std::mem::take(&mut written.remember_since));
         written.tell(unfiled, || self.post.here.flow(self.post.file));
-        // A reader that sees this turn then sees the commit that belongs to it.
+        // Publish the generation last, so that a reader that sees it also sees the commit that
+        // started it.
         if let Some(turn) = older_turn {
             self.post.shared.older_turns[self.post.file as usize].store(turn, Ordering::SeqCst);
         }
     }
 
-    /// Updates the states in memory after a change.
+    /// Updates the state hash cache from a write's reply.
     fn note_states(&self, reply: &Result<StoreReply, StoreError>) {
         let changes = match reply {
             Ok(StoreReply::Updated(_, Some(change))) => std::slice::from_ref(change),
@@ -261,11 +258,11 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Rolls back, and decides whether the file can still be used.
+    /// Rolls back a failed transaction, and enters read-only mode if the file's state is uncertain.
     fn after_failure(&mut self, failure: RolledBack) -> StoreError {
         let rolled_back =
             self.connection.is_autocommit() || self.connection.execute_batch("ROLLBACK").is_ok();
-        // The rollback may have undone what this state is about.
+        // Discard cached state, which may reflect writes that were rolled back.
         self.tools.older = None;
         self.tools.groups = None;
         let (error, at_commit) = match &failure {
@@ -295,14 +292,15 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Whether there is room for values, by the last check of the disk.
+    /// Returns whether there is disk space for new values, checking the disk again if the budget is
+    /// used up.
     fn has_room(&mut self) -> bool {
         if self.unseen_bytes > 0 {
             return true;
         }
         if self.look_at_disk() == Room::Spent {
             if self.logged_pages >= WORTHWHILE_PAGES {
-                // Emptying the log frees its space.
+                // Truncate the WAL to reclaim its disk space.
                 self.checkpoint(true);
             }
             self.is_spent = self.look_at_disk() == Room::Spent;
@@ -331,7 +329,7 @@ impl<'c> Writer<'c> {
         self.logged_pages = pages;
     }
 
-    /// Takes no more changes, see the top of the file.
+    /// Rejects all further writes until the process restarts, and invokes the failure callback.
     fn break_off(&mut self, error: &dyn std::fmt::Display) {
         let error = StoreError::Io(format!(
             "file {} takes no more changes until the process is started again: {error}",
@@ -342,9 +340,8 @@ impl<'c> Writer<'c> {
         self.broken = Some(error);
     }
 
-    /// Makes changes from the front in one transaction and commits it. Returns one reply for each
-    /// change that it made, at least one, and what readers have to know before the replies are
-    /// given.
+    /// Executes a non-empty prefix of `jobs` in one transaction and commits it. Returns one reply
+    /// per executed job, and the effects to publish before sending the replies.
     fn transact(&mut self, jobs: &[Job]) -> Result<(Replies, Written), RolledBack> {
         let first = match &jobs[0].work {
             Work::Look(look) => return Ok((vec![self.look(look)], Written::default())),
@@ -392,7 +389,7 @@ impl<'c> Writer<'c> {
         self.unseen_bytes = self.unseen_bytes.saturating_sub(written_bytes);
         self.asked_in_vain |= written.asked_in_vain;
         self.post.shared.note_commit(replies.len());
-        // The commit is reported in any case.
+        // The commit succeeded, so report it even if restoring the durability setting fails.
         if let Err(RolledBack::Work(error) | RolledBack::Commit(error)) =
             set_durability(Durability::Os)
         {
@@ -435,8 +432,8 @@ impl<'c> Writer<'c> {
         })
     }
 
-    /// Has the filter read some of the index, if it would have spared a lookup. Runs after the
-    /// answers were given.
+    /// Loads another batch of keys into the Bloom filter after an index miss. Runs after the
+    /// responses are sent.
     fn learn_if_due(&mut self) {
         if !std::mem::take(&mut self.asked_in_vain) {
             return;
@@ -450,11 +447,11 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Moves the log if it is long enough. Runs after the answers were given, so that only later
-    /// changes wait for it. Another thread does most of the work (checkpoints.rs).
+    /// Starts or completes a checkpoint if the WAL is large enough. Runs after the responses are
+    /// sent; the checkpoint thread does most of the work.
     fn checkpoint_if_due(&mut self) {
-        // While a reader holds the log, this is tried again after the usual number of pages, and
-        // waits for the reader each time that the log has doubled.
+        // While a reader pins the WAL, retry at the usual page interval, and block on the reader
+        // only each time the WAL has doubled.
         let due_pages = if self.is_spent { SPENT_CHECKPOINT_PAGES } else { CHECKPOINT_PAGES };
         if self.logged_pages >= self.held_pages + due_pages {
             let cut = self.logged_pages >= FORCED_CHECKPOINT_PAGES.max(2 * self.held_pages);
@@ -462,7 +459,7 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Moves the log into the database, and with `cut` waits for readers and empties it.
+    /// Checkpoints the WAL. With `truncate`, waits for readers and truncates it.
     fn checkpoint(&mut self, cut: bool) {
         if self.broken.is_some() {
             return;
@@ -477,8 +474,8 @@ impl<'c> Writer<'c> {
             Err(failure) => Err(failure),
         };
         match finished {
-            // Pages that readers held back still count, so that a log that cannot be emptied is cut
-            // by force in the end.
+            // Keep counting pages pinned by readers, so that a growing WAL eventually forces a
+            // blocking checkpoint.
             Ok(done) => {
                 self.set_logged(done.left_pages);
                 self.note_held(cut);
@@ -490,14 +487,14 @@ impl<'c> Writer<'c> {
                     self.post.shared.suspect(self.post.file, error);
                 }
                 tracing::error!(file = self.post.file, error = %failure, "a checkpoint failed; the log grows");
-                // This is tried again once as much has gathered.
+                // Retry the checkpoint after another threshold's worth of pages.
                 self.set_logged(0);
             }
         }
     }
 
-    /// Notes how much of the file is free. The file never gets shorter, and new rows use this space
-    /// first.
+    /// Updates the statistic of free bytes in the database file. The file never shrinks; new rows
+    /// reuse its free pages.
     fn note_room(&self) {
         let free =
             self.connection.pragma_query_value(None, "freelist_count", |row| row.get::<_, u32>(0));
@@ -507,8 +504,8 @@ impl<'c> Writer<'c> {
         }
     }
 
-    /// Notes whether a reader still holds the log after a checkpoint. `has_waited` says whether the
-    /// checkpoint waited for readers.
+    /// Records and logs whether a reader still pins the WAL after a checkpoint. `has_waited` is
+    /// true for a blocking checkpoint.
     fn note_held(&mut self, has_waited: bool) {
         let file = self.post.file;
         if self.logged_pages < CHECKPOINT_PAGES {

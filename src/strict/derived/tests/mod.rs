@@ -1,4 +1,4 @@
-//! Tests of what is derived, without nodes. Whole nodes are in `groups/tests/derived.rs`.
+//! Unit and model tests of derived rows. The tests of the `groups` module cover whole nodes.
 
 mod model;
 mod order;

@@ -1,8 +1,8 @@
-//! Every order in which changes of an index can be written, sent, lost, repeated and removed, while
-//! leaders replace each other.
+//! Model checks outbox delivery under message loss, duplication, reordering and leader changes.
 //!
-//! Two items of one group change between two values, whose entries lie in two other groups. Groups are
-//! taken to agree, so each is one state. The leader's pass and the receiver's mark are the real ones.
+//! Two items in one group alternate between two values, whose index entries belong to two other
+//! groups. Consensus is assumed, so each group is a single state. The delivery pass and the
+//! watermark check are the production code.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,33 +14,34 @@ use crate::id::{ItemKey, Partition, TableId};
 use crate::request::Version;
 use crate::sabotage::{self, Variant};
 
-/// How many writes there are, and how often a leader is replaced or a group is silent.
+/// The model's bounds on writes and on faults (leader changes and timeouts).
 const WRITES: u64 = 3;
 const FAULTS: u8 = 2;
 
-/// The number of a letter, the group that it goes to, its item, and whether the entry comes or goes.
+/// An outbox record in the model: sequence number, destination group, item, and true for an insert
+/// or false for a delete.
 type Sent = (u64, usize, u8, bool);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 struct State {
-    /// The value of each item, which is also the group of its entry.
+    /// The value of each item, which is also the group that holds its index entry.
     items: [Option<usize>; 2],
     writes: u64,
     faults: u8,
     outbox: BTreeSet<Sent>,
-    /// The leader's pass, the last letter that it has read, and the answer that it waits for.
+    /// The leader's delivery pass, and the sequence number of the last record that it has read.
     pass: Option<(Pass, u64)>,
     awaited: Option<Sent>,
-    /// All that was ever sent: it may arrive at any time, and repeatedly.
+    /// Every update ever sent. Each may be delivered at any time, any number of times.
     network: BTreeSet<Sent>,
-    /// The mark of each group, and the items whose entries it has.
+    /// The watermark and the indexed items of each destination group.
     groups: [(u64, BTreeSet<u8>); 2],
 }
 
 #[derive(Clone, PartialEq, Debug)]
 enum Action {
     Write(u8, Option<usize>),
-    /// The leader reads the next page, which has one letter.
+    /// The leader reads the next outbox page, which holds one record.
     Read,
     Arrive(Sent),
     Answer,

@@ -1,4 +1,4 @@
-//! Fields and entries sort as their values do.
+//! Tests that encoded values and index entries sort in value order.
 
 use std::collections::BTreeMap;
 
@@ -121,7 +121,7 @@ proptest! {
         let _any = Field::at(&text, &pointer);
     }
 
-    /// Keys are as long as they may be, and differ only at their ends.
+    /// Includes item keys of maximum length that differ only in their last bytes.
     #[test]
     fn pages_give_each_item_once_however_many_values_are_equal(
         items in prop::collection::vec((0..2_i32, 0..4_i32), 0..120),

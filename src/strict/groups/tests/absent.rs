@@ -1,4 +1,4 @@
-//! Nodes that are away: others keep the log for them, and give back what they led.
+//! Tests of witnesses for unreachable nodes, and of leader rebalancing after a restart.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -18,13 +18,13 @@ use crate::tests::seeded_tests;
 
 const FIVE: Plan = Plan { nodes: 5, partitions: 5, ..Plan::CALM };
 
-/// Writes something in each partition, and waits for all answers.
+/// Writes to every partition through `node`, and asserts that all writes succeed.
 pub fn write_all(world: &mut World, node: usize) {
     let requests = ask_all(world, node);
     await_all(world, &requests);
 }
 
-/// Sends a node a write for every partition.
+/// Sends one write per partition to `node`, and returns the request ids.
 pub fn ask_all(world: &mut World, node: usize) -> Vec<u64> {
     (0..world.plan.partitions)
         .map(|partition| {
@@ -47,7 +47,7 @@ pub fn ask_all(world: &mut World, node: usize) -> Vec<u64> {
         .collect()
 }
 
-/// These writes are done in time.
+/// Waits for the request timeout, and asserts that all the writes have succeeded.
 pub fn await_all(world: &mut World, requests: &[u64]) {
     world.run_until(world.now_ms + 5_200);
     for (request, partition) in requests.iter().zip(0..) {
@@ -57,7 +57,7 @@ pub fn await_all(world: &mut World, requests: &[u64]) {
     }
 }
 
-/// The members of a group that keep its log alone, as its leader knows them.
+/// Returns a group's witnesses according to its leader.
 fn logs(world: &World, partition: u32) -> Vec<Member> {
     let groups = world.nodes.iter().filter_map(|node| node.groups.as_ref());
     let mut groups = groups.filter_map(|groups| groups.groups.get(&Partition(partition)));
@@ -65,7 +65,7 @@ fn logs(world: &World, partition: u32) -> Vec<Member> {
     leader.map_or_else(Vec::new, |group| group.raft.members().logs.clone())
 }
 
-/// Lets time pass, a millisecond at a time, until this holds.
+/// Advances the simulation in 1 ms steps until the condition holds.
 fn until(world: &mut World, is_so: impl Fn(&World) -> bool) {
     while !is_so(world) {
         world.run_until(world.now_ms + 1);
@@ -73,7 +73,7 @@ fn until(world: &mut World, is_so: impl Fn(&World) -> bool) {
     }
 }
 
-/// The members of partition 0, as the first node knows them.
+/// Returns the membership of partition 0 according to node 0.
 fn members(world: &World) -> Members {
     let groups = world.nodes[0].groups.as_ref().expect("it runs");
     groups.groups[&Partition(0)].raft.members().clone()
@@ -85,7 +85,7 @@ fn writes_go_on_without_two_of_five_nodes() {
     write_all(&mut world, 0);
     world.crash(2);
     world.run_until(world.now_ms + 9_000);
-    // Partition 0 lies on the first three nodes.
+    // Partition 0 is placed on the first three nodes.
     let logs_of = |world: &World| [0, 1, 2, 3, 4].map(|partition| logs(world, partition).len());
     assert_eq!(logs_of(&world), [1, 1, 1, 0, 0]);
     let keeper = logs(&world, 0)[0].node.0 as usize - 1;
@@ -121,16 +121,16 @@ fn writes_go_on_without_two_of_five_nodes() {
     assert_eq!(world.messages, messages, "quiet groups send nothing");
 }
 
-/// Its store knows no members then, as that of a node that has left the group.
+/// The witness crashes before it has applied any membership, so its store looks as if it had left
+/// the group.
 #[test]
 fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     let mut world = World::new(FIVE, 1);
-    // The others keep the log from its first entry for a member that has none, so a newcomer needs
-    // nothing else.
+    // Node 2 has no entries, so the whole log is retained and the witness needs no snapshot.
     until(&mut world, |world| !world.nodes[2].store.groups.is_empty());
     world.crash(2);
     assert!(is_done(&ask(&mut world, 0, &put("first"), 3_000)));
-    // It gets the entry that names it before that is committed.
+    // The witness receives the entry that adds it before that entry is committed.
     until(&mut world, |world| !members(world).logs.is_empty());
     world.pause(1, 500);
     until(&mut world, |world| !members(world).outgoing.is_empty());
@@ -144,7 +144,8 @@ fn a_node_that_was_killed_as_it_got_a_vote_gives_it() {
     assert!(is_done(&ask(&mut world, 1, &put("more"), 10_000)));
 }
 
-/// The page that it waits for has the group's state, and no items.
+/// The promotion arrives while the witness awaits a state-only page, which it must not mistake for
+/// a full snapshot.
 #[test]
 fn a_node_that_shall_have_the_items_after_all_does_not_go_without_them() {
     for after_ms in 0..150 {
@@ -172,8 +173,8 @@ fn a_node_that_shall_have_the_items_after_all_does_not_go_without_them() {
     }
 }
 
-/// A late word that it is no member has a node let go of the entry that took it in again. The leader sees
-/// nothing lacking in its log.
+/// A delayed removal notice can make a node discard the entry that added it again, while the leader
+/// sees no gap in its log.
 #[test]
 fn a_node_that_has_let_go_of_its_members_asks_for_them() {
     let mut world = World::new(Plan::CALM, 1);
@@ -188,7 +189,8 @@ fn a_node_that_has_let_go_of_its_members_asks_for_them() {
     assert_eq!(world.is_laid_out(), Ok(()));
 }
 
-/// Its own log still says that it keeps the log alone, and the others' do not reach back to there.
+/// The node's own log still lists it as a witness, and the other members have compacted the entries
+/// that follow.
 #[test]
 fn a_node_that_once_kept_the_log_gets_the_items() {
     let mut world = World::new(FIVE, 1);
@@ -222,7 +224,7 @@ fn with_as_many_nodes_as_copies_nothing_changes() {
     write_all(&mut world, 0);
 }
 
-/// Who leads each partition, and in which term.
+/// Returns the leader and term of each partition.
 fn leaders(world: &World) -> Vec<Option<(usize, Term)>> {
     let leads = |partition: u32| {
         let mut nodes = world.nodes.iter().enumerate();
@@ -265,7 +267,7 @@ fn a_node_that_was_restarted_leads_its_groups_again() {
     assert_eq!(leaders(&world), before, "nobody gives anything back and forth");
 }
 
-/// Nodes are away for so long that others keep the log for them.
+/// Outages that last long enough for witnesses to replace the failed nodes.
 const ABSENCES: Plan =
     Plan { nodes: 5, keys: 6, faults_ms: 3_000, broken_ms: 14_000, ..Plan::ROUGH };
 

@@ -1,5 +1,5 @@
-//! Copies that differ though every row is sound. Each run of the other tests shows the opposite: no
-//! node may report a difference there.
+//! Tests that the audit reports replicas that differ without being corrupt. The other simulations
+//! check that it reports no false positives.
 
 use super::super::super::id::Partition;
 use super::super::super::sabotage::Variant;
@@ -9,7 +9,7 @@ use super::outages::{ask, is_done, put, three};
 use super::store::Copy;
 use super::world::{Plan, World};
 
-/// Three nodes with two more items beside the one that clients write.
+/// Returns a three-node cluster with two extra items besides the one that clients write.
 fn filled() -> World {
     let mut world = three();
     world.run_until(world.now_ms + 1_000);
@@ -47,7 +47,7 @@ fn a_row_that_is_wrong_missing_or_left_over_is_reported_while_clients_write() {
         }),
     ];
     for (number, harm) in harms {
-        // The first node leads: when it is the odd one, it differs from both others.
+        // Node 0 is the leader, so tampering with it causes a mismatch with both followers.
         for (node, named) in [(0, 2), (2, 1)] {
             let mut world = filled();
             harm(copy(&mut world, node));

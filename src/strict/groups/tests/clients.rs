@@ -1,5 +1,5 @@
-//! Clients that use a few items at once, send again what got no answer, and keep a record of what
-//! they were told; and the faults that they meet.
+//! Simulated clients that contend for a few items, retry on timeout and record their histories, and
+//! the fault injector.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -18,24 +18,24 @@ use super::world::{BEGINNING_US, Plan, World};
 /// How long a client waits for a node, in milliseconds.
 const TIMEOUT_MS: u64 = 2_000;
 
-/// What happens beside the nodes.
+/// A scheduled client, fault or recovery event in the simulation.
 #[derive(Debug)]
 pub enum Doing {
-    /// A client begins its next request, or sends the last one again.
+    /// A client starts its next operation, or retries the current one.
     Client(usize),
-    /// A client looks whether this request was answered.
+    /// The client's timeout for this request fires.
     Patience(u64),
     Fault,
     Restart(usize),
-    /// A process ends that was about to, and another one begins.
+    /// A node that is shutting down exits, and restarts shortly afterwards.
     End(usize),
     Mend(usize, usize),
     Empty(usize),
-    /// A node hears of the present layout.
+    /// A node learns the current layout.
     Hear(usize),
 }
 
-/// What a client is about.
+/// A client's current operation, across its retries.
 #[derive(Clone, Debug)]
 struct Task {
     key: u32,
@@ -44,23 +44,23 @@ struct Task {
     begun: u64,
     sent_us: u64,
     attempts: u32,
-    /// The last request, whose refusals count.
+    /// The id of the latest attempt. Rejections of earlier attempts are ignored.
     request: u64,
-    /// Whether an attempt may be under way, or was carried out.
+    /// True if an attempt may have been executed, or may still be.
     may_be_done: bool,
 }
 
 #[derive(Debug, Default)]
 struct Client {
     task: Option<Task>,
-    /// The version of each item that it saw last.
+    /// The version of each item that this client last observed.
     seen: BTreeMap<u32, Version>,
 }
 
 #[derive(Debug)]
 pub struct Clients {
     clients: Vec<Client>,
-    /// The requests that were sent and not answered, with their clients.
+    /// The client of each outstanding request.
     requests: BTreeMap<u64, usize>,
     last: u64,
     pub histories: BTreeMap<u32, Vec<Operation>>,
@@ -108,7 +108,7 @@ impl World {
                 self.send_task(client);
             }
             Doing::Patience(request) => {
-                // The node is silent, or gone: the client asks another one.
+                // The node did not respond, so the client retries on a random node.
                 let Some(client) = self.clients.requests.get(&request).copied() else {
                     return;
                 };
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Sends a client's request, perhaps once more, to any node.
+    /// Sends the next attempt of a client's operation to a random node.
     fn send_task(&mut self, client: usize) {
         self.clients.last += 1;
         let request = self.clients.last;
@@ -196,11 +196,11 @@ impl World {
         };
         self.tell(|| format!("client {client} asks {node} ({request}): {ask:?}"));
         if !self.is_up(node) {
-            // Nobody listens there.
+            // The node is down, so the connection is refused.
             return self.plan_in(20, Doing::Client(client));
         }
         self.clients.requests.insert(request, client);
-        // Some do not wait for long.
+        // One attempt in ten uses a very short timeout.
         let patience_ms =
             if self.dice.happens(100) { self.dice.below(100) } else { TIMEOUT_MS + 200 };
         self.plan_in(patience_ms, Doing::Patience(request));
@@ -220,7 +220,7 @@ impl World {
         };
         let done = matches!(response, Response::Written { verdict: Verdict::Done { .. }, .. });
         if !self.concerns(&task, request) || (task.request != request && !done) {
-            // An answer to an earlier request, or the refusal of an earlier attempt.
+            // Ignore responses to earlier operations, and rejections of earlier attempts.
             return;
         }
         match response {
@@ -256,12 +256,12 @@ impl World {
         self.plan_in(in_ms, Doing::Client(client));
     }
 
-    /// Whether the request belongs to what its client is about.
+    /// Returns true if the request is an attempt of this operation rather than of an earlier one.
     fn concerns(&self, task: &Task, request: u64) -> bool {
         request > u128::from_be_bytes(task.name.0).wrapping_shr(64) as u64
     }
 
-    /// Notes what a client was told; none if it gave up.
+    /// Appends an operation to its item's history. `response` is `None` if the outcome is unknown.
     fn record(&mut self, client: usize, task: &Task, told: Option<Told>) {
         self.moment += 1;
         let seen = match &told {
@@ -290,7 +290,7 @@ impl World {
         history.push(operation);
     }
 
-    /// Something breaks, and is mended after a while.
+    /// Injects a random fault, and schedules its recovery and the next fault.
     fn fault(&mut self) {
         if self.clients.is_over {
             return;
@@ -334,7 +334,7 @@ impl World {
         self.plan_in(in_ms, Doing::Fault);
     }
 
-    /// Ends all faults, and lets clients finish what they are about.
+    /// Heals all faults, and waits for the clients to complete their current operations.
     pub fn finish(&mut self) {
         self.clients.is_over = true;
         self.cuts.clear();
@@ -355,7 +355,7 @@ impl World {
         }
     }
 
-    /// Has a client read each item once more.
+    /// Adds a final read of every item to the histories.
     pub fn read_all(&mut self) {
         for key in 0..self.plan.keys {
             let mut task = self.new_task(0);

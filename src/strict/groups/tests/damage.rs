@@ -1,4 +1,4 @@
-//! Rows that rot: the members that have them get them back from others, and clients notice nothing.
+//! Tests that corrupt rows are repaired from other replicas, transparently to clients.
 
 use std::ops::Range;
 
@@ -15,7 +15,7 @@ use super::{is_found, play};
 use crate::tests::seeded_tests;
 
 impl World {
-    /// The rows of some items cannot be read on this node any more. Others have them.
+    /// Corrupts random rows on one node, but only rows that are intact on all replicas.
     pub fn rot(&mut self, node: usize) {
         for number in 0..self.plan.keys {
             let (group, key) = (Partition(number % self.plan.partitions), key(number));
@@ -39,7 +39,7 @@ impl World {
     }
 }
 
-/// Whether a node can read all that it has.
+/// Returns true if the node has no corrupt rows.
 fn is_sound(world: &World, node: usize) -> bool {
     let mut copies = world.nodes[node].store.groups.values();
     copies.all(|copy| copy.damaged.is_empty())
@@ -59,7 +59,8 @@ fn a_leader_gets_back_what_it_cannot_read_before_it_answers() {
         background: false,
     });
     for what in [Ask::Get, list, put("second")] {
-        // What cannot be read at once again is no matter of a row.
+        // Wait first, because corruption that recurs right after a repair is treated as a corrupt
+        // file.
         world.run_until(world.now_ms + 15_000);
         world.damage(0, GROUP, &key(0));
         let before_ms = world.now_ms;
@@ -139,7 +140,7 @@ fn without_another_copy_the_client_is_told() {
     assert!(!is_done(&written), "whether it may be written is unknown");
 }
 
-/// Rows rot while everything else goes wrong, too.
+/// Row corruption in addition to all other faults.
 const ROTTEN: Plan = Plan { nodes: 3, rots: true, ..Plan::ROUGH };
 
 fn rows_that_rot_are_never_taken_for_others(seeds: Range<u64>) {
@@ -151,7 +152,8 @@ seeded_tests!(rows_that_rot_are_never_taken_for_others, quick: 2, full: 20);
 
 #[test]
 fn late_row_repair_response_is_ignored() {
-    // It arrives after a snapshot transfer has begun, and after a write.
+    // With these seeds, the repair response arrives after a snapshot transfer has begun, and after
+    // a write.
     rows_that_rot_are_never_taken_for_others(371..372);
     rows_that_rot_are_never_taken_for_others(556..557);
 }

@@ -1,4 +1,4 @@
-//! Histories and indexes on whole nodes, while everything goes wrong.
+//! Tests of table histories and secondary indexes on whole nodes, under faults.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -49,7 +49,7 @@ pub fn derivation() -> Arc<Derivation> {
     })
 }
 
-/// A write of one of the items: it gets a colour, perhaps for a short time, or goes.
+/// Returns a random write of one item: a put of a colour, sometimes with a short TTL, or a delete.
 fn part(world: &mut World, item: u64) -> Part {
     let condition = Condition::None;
     let ask = match world.dice.below(6) {
@@ -68,7 +68,7 @@ fn part(world: &mut World, item: u64) -> Part {
     }
 }
 
-/// Writes of two items, which mostly belong to different groups.
+/// Combines writes, usually to different groups, into one transaction request.
 fn transaction(parts: Vec<Part>) -> Part {
     Part {
         partition: parts[0].partition,
@@ -77,7 +77,7 @@ fn transaction(parts: Vec<Part>) -> Part {
     }
 }
 
-/// Sends a request to the first node, which alone has heard what the table derives.
+/// Sends a request to node 0, the only node that knows the table's history and index definitions.
 fn send(world: &mut World, Part { partition, key, ask }: Part) -> u64 {
     let request = 1 + world.dice.roll() / 2;
     let attempt = Attempt {
@@ -122,7 +122,8 @@ fn list(world: &mut World, partition: Partition, range: KeyRange) -> BTreeMap<It
     }
 }
 
-/// The items of a group, as its history has left them.
+/// Rebuilds a group's items by replaying its history. Fails if a record does not match the previous
+/// state.
 fn replayed(world: &mut World, partition: Partition) -> Result<BTreeMap<ItemKey, Item>, String> {
     let (mut items, mut begin) = (BTreeMap::new(), Begin::Start);
     loop {
@@ -149,7 +150,7 @@ fn replayed(world: &mut World, partition: Partition) -> Result<BTreeMap<ItemKey,
     }
 }
 
-/// The entries that an index has, by their groups and keys.
+/// The entries of an index, by partition and key.
 type Entries = BTreeMap<(Partition, ItemKey), Option<Entry>>;
 
 fn entries(world: &mut World, index: &Index, partition: Partition) -> Entries {
@@ -157,7 +158,7 @@ fn entries(world: &mut World, index: &Index, partition: Partition) -> Entries {
     rows.map(|(key, row)| ((partition, key), Entry::read(&row.value))).collect()
 }
 
-/// Those that it should have for these items of a group.
+/// Computes the index entries that a group's items should have.
 fn wanted(index: &Index, partition: Partition, items: &BTreeMap<ItemKey, Item>) -> Entries {
     let entry = |(key, item)| {
         let entry = index.key(key, item).ok().flatten().expect("it has a colour");
@@ -217,7 +218,8 @@ seeded_tests!(histories_and_indexes_miss_nothing, quick: 2, full: 20);
 
 #[test]
 fn derived_rows_survive_a_leader_that_is_still_receiving_a_snapshot() {
-    // With this seed two members copy from the third, and one of the two leads.
+    // With this seed, two members receive a snapshot from the third while one of the two is the
+    // leader.
     histories_and_indexes_miss_nothing(549..550);
 }
 
@@ -242,7 +244,7 @@ fn an_index_within_a_partition_key_has_a_transaction_as_soon_as_it_is_answered()
         let items = list(&mut world, Partition(1), KeyRange::of_table(TABLE));
         assert_eq!(are, wanted(&within, Partition(1), &items));
     }
-    // The decisions of the transactions go after twenty minutes.
+    // Check for quiescence well before the transaction records expire, after twenty minutes.
     world.run_until(world.now_ms + 30_000);
     let messages = world.messages;
     world.run_until(world.now_ms + 60_000);

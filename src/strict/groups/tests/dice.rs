@@ -1,4 +1,4 @@
-//! Random numbers that follow from a seed (SplitMix64 by Steele, Lea and Flood, 2014).
+//! A seeded random number generator (SplitMix64 by Steele, Lea and Flood, 2014).
 
 #[derive(Clone, Debug)]
 pub struct Dice(pub u64);
@@ -20,7 +20,7 @@ impl Dice {
         least + self.below(most - least + 1)
     }
 
-    /// Whether something happens that happens so many times in a thousand.
+    /// Returns true with a probability of `permille` in 1,000.
     pub fn happens(&mut self, permille: u64) -> bool {
         self.below(1_000) < permille
     }

@@ -1,4 +1,4 @@
-//! Tables that are deleted.
+//! Tests of dropping tables and purging their data.
 
 use super::super::super::id::{ItemKey, TableId};
 use super::super::super::range::KeyRange;
@@ -8,20 +8,20 @@ use super::super::super::request::{
 use super::outages::{ask_of, is_done, put, three, value};
 use super::world::World;
 
-/// More than go with one entry.
+/// More items than one purge batch deletes.
 const ITEMS: u32 = 1_200;
 
 fn key(table: u64, number: u32) -> ItemKey {
     ItemKey::new(TableId(table), &number.to_be_bytes(), None)
 }
 
-/// Asks about an item of a table, as a request of its own.
+/// Sends a request with a fresh id for one item of a table, and waits for the response.
 fn ask(world: &mut World, node: usize, (table, number): (u64, u32), ask: &Ask) -> Response {
     let name = Name(u128::from(world.dice.roll()).to_be_bytes());
     ask_of(world, node, (&key(table, number), ask), 5_000, (name, true))
 }
 
-/// How many items, answers and notes of this table each node still has.
+/// Returns the number of items and change records of the table on each node.
 fn left(world: &World, table: u64) -> [(usize, usize); 3] {
     [0, 1, 2].map(|node| {
         let mut copies = world.nodes[node].store.groups.values();
@@ -34,7 +34,7 @@ fn left(world: &World, table: u64) -> [(usize, usize); 3] {
     })
 }
 
-/// Three nodes with two tables, of which the first keeps its changes.
+/// Returns a three-node cluster with two tables. Change tracking is enabled for the first.
 fn filled() -> World {
     let mut world = three();
     let follow = Ask::Follow(Following { begin: Begin::Now, limit: 1, max_bytes: 1 });
@@ -73,7 +73,7 @@ fn a_deleted_table_takes_nothing_and_leaves_nothing() {
             is_gone(ask(&mut world, node, (1, 7), request));
         }
     }
-    // The node that began ends, and with it the leader.
+    // Crash the leader in the middle of the purge.
     assert_ne!(left(&world, 1)[1].0, 0, "there is more than one step");
     world.crash(0);
     is_gone(ask(&mut world, 1, (1, 7), &put("late")));
@@ -81,12 +81,12 @@ fn a_deleted_table_takes_nothing_and_leaves_nothing() {
     world.run_until(world.now_ms + 3_000);
     assert_eq!(left(&world, 1), [(0, 0); 3]);
     assert_eq!(left(&world, 2), [(1, 0); 3]);
-    // A table that is made again under its name has another id.
+    // A table recreated with the same name has a different id.
     assert_eq!(value(ask(&mut world, 2, (3, 7), &Ask::Get)), None);
     assert!(is_done(&ask(&mut world, 2, (3, 7), &put("new"))));
     assert!(is_done(&ask(&mut world, 0, (1, 0), &Ask::Drop)), "once more");
 
-    // Whoever starts knows it, too.
+    // The drop survives a restart of every node.
     for node in 0..3 {
         world.crash(node);
         world.start(node);
@@ -118,7 +118,7 @@ fn answers_go_when_nobody_may_ask_again() {
     };
     world.run_until(world.now_ms + 10 * 60_000);
     assert!(answers(&world) > Some(ITEMS as usize), "they are remembered");
-    // A restart changes nothing about that.
+    // The records must still expire after a restart.
     for node in 0..3 {
         world.crash(node);
         world.start(node);

@@ -1,4 +1,4 @@
-//! Items that end: for everybody at once, by themselves, and never too early.
+//! Tests that TTL expiry is linearizable, happens without client requests, and is never early.
 
 use super::super::super::request::{Ask, Ends};
 use super::super::super::sabotage::{self, Variant};
@@ -47,7 +47,7 @@ fn what_ends_is_removed_though_nobody_asks() {
         world.run_until(world.now_ms + lasts_ms + 500);
         assert_eq!(copies(&world), 0, "{until:?}");
     }
-    // Nobody leads after all have started anew.
+    // Expiry must also work after a full restart, when the group has no leader.
     let until = Ends::At(BEGINNING_US + (world.now_ms + HOUR_MS) * 1_000);
     assert!(is_done(&ask(&mut world, 1, &lock(until), 1_000)));
     (0..3).for_each(|node| world.crash(node));
@@ -57,7 +57,7 @@ fn what_ends_is_removed_though_nobody_asks() {
     assert_eq!(copies(&world), 0);
 }
 
-/// Whether a lock lasts as long as its holder was promised, whatever becomes of clocks and leaders.
+/// Returns true if a lock lasts its full TTL despite a clock jump and a leader failure.
 fn lasts() -> bool {
     let mut world = three();
     let lock = lock(Ends::After(5_000_000));

@@ -1,6 +1,5 @@
-//! Nodes that know different layouts found strict tables, with crashes, and messages that arrive
-//! late or repeatedly: no two of them ever know different foundings. The same goes for those that are left
-//! when they found groups anew.
+//! Tests that the bootstrap Paxos reaches only one decision despite differing layouts, crashes, and
+//! delayed or duplicated messages. Also covers forced reconfiguration.
 
 use std::collections::BTreeSet;
 
@@ -15,27 +14,27 @@ use super::dice::Dice;
 use super::world::id;
 use crate::tests::assert_found;
 
-/// A node, and what its disk has.
+/// A node's bootstrap state machine and its durable record.
 #[derive(Debug)]
 struct Node {
     founding: Founding,
     disk: Option<Bytes>,
-    /// Notes on their way to the disk, with the messages that wait for them.
+    /// Bootstrap records that are not durable yet, each with the messages that wait for it.
     notes: Vec<(Bytes, Letters)>,
 }
 
 #[derive(Debug)]
 struct State {
     nodes: Vec<Node>,
-    /// All that was ever sent: it may arrive late, repeatedly or never.
+    /// The messages in the network, which may be delayed, duplicated or lost.
     sent: BTreeSet<(NodeId, NodeId, Message)>,
     attempts: u64,
     crashes: u64,
-    /// The ids of all foundings that any node ever knew.
+    /// The ids of all decisions that any node has learned.
     known: BTreeSet<u64>,
 }
 
-/// The id of the founding that was there before some nodes were lost.
+/// The id of the bootstrap decision that precedes the loss of nodes.
 const FIRST: u64 = 7;
 
 fn member(node: usize) -> Member {
@@ -55,7 +54,7 @@ fn first_founding(nodes: &[usize]) -> Founded {
     }
 }
 
-/// What a node has of the one group.
+/// Returns a node's report for the only group.
 fn holding(node: usize, nodes: &[usize]) -> Holding {
     Holding {
         group: Partition(0),
@@ -78,10 +77,10 @@ enum Action {
     Crash(usize),
 }
 
-/// The layout that each node knows.
+/// A test scenario: the layout that each node knows, and limits on rounds and crashes.
 struct Layouts {
     known: Vec<Vec<usize>>,
-    /// The nodes that are gone for good, after all had founded strict tables.
+    /// The nodes that were permanently lost after the initial bootstrap.
     lost: Vec<usize>,
     attempts: u64,
     crashes: u64,
@@ -99,7 +98,8 @@ impl Node {
 }
 
 impl State {
-    /// Gives a node's machine something to do. Its messages wait until its note is on disk.
+    /// Runs `callback` on a node's state machine, and holds its messages until the new record is
+    /// durable.
     fn call(&mut self, node: usize, what: impl FnOnce(&mut Founding, &mut Letters)) {
         let mut letters = Letters::new();
         let it = &mut self.nodes[node];
@@ -179,7 +179,7 @@ impl Layouts {
             }
             Action::Arrive(from, to, message) => {
                 let node = to.0 as usize - 1;
-                // What a node proposes is its own.
+                // Give each node a distinct proposal, so that conflicting decisions are detectable.
                 let holdings = match message.asks_for_holdings() {
                     true => vec![holding(node, &self.known[0])],
                     false => Vec::new(),
@@ -206,7 +206,8 @@ impl Layouts {
         next.known.extend(founded.iter().filter(|id| **id != FIRST));
     }
 
-    /// Lets so many things happen in a random order, and returns the foundings that nodes knew.
+    /// Runs up to 100 random events, and returns the number of distinct decisions that nodes have
+    /// learned.
     fn play(&self, seed: u64) -> usize {
         let mut dice = Dice(seed);
         let mut state = self.first_state();
@@ -220,7 +221,7 @@ impl Layouts {
             if let Action::Arrive(from, to, message) = &action
                 && dice.happens(800)
             {
-                // Otherwise it arrives once more.
+                // A message that is not removed may be delivered again.
                 state.sent.remove(&(*from, *to, message.clone()));
             }
             self.act(&mut state, action);
@@ -229,7 +230,7 @@ impl Layouts {
     }
 }
 
-/// The first node has not heard of the others yet, which are just joining.
+/// Returns a scenario in which two nodes are joining, and node 0 does not know of them yet.
 fn joining() -> Layouts {
     Layouts {
         known: vec![vec![0], vec![0, 1], vec![0, 1, 2]],
@@ -239,7 +240,7 @@ fn joining() -> Layouts {
     }
 }
 
-/// Two nodes were just joining when the others were lost.
+/// Returns a scenario in which two nodes were joining when two others were lost.
 fn survivors() -> Layouts {
     Layouts {
         known: vec![vec![0, 3, 4], vec![0, 1, 3, 4], vec![0, 1, 2, 3, 4]],

@@ -1,4 +1,4 @@
-//! What operators are told of strict tables.
+//! Tests of the replication status that operators see.
 
 use super::super::super::id::{NodeId, Partition};
 use super::super::super::request::{Refusal, Response};
@@ -6,7 +6,7 @@ use super::super::{Event, Poor};
 use super::outages::{ask, is_done, put, three};
 use super::world::{Plan, World, id};
 
-/// Asks a node how strict tables are.
+/// Runs a status check on a node, and returns the under-replicated partitions.
 pub fn look(world: &mut World, node: usize) -> Vec<Poor> {
     world.step(node, Event::Look);
     let groups = |world: &World| {
@@ -41,7 +41,7 @@ fn who_looks_sees_which_nodes_are_missed() {
     assert_eq!(look(&mut world, 1), []);
     assert_eq!(world.messages, messages + 4, "a question and an answer each");
     world.crash(0);
-    // Before anybody has noticed it, and afterwards.
+    // Check both before and after the failure detector notices the crash.
     for wait_ms in [0, 1_000] {
         world.run_until(world.now_ms + wait_ms);
         assert_eq!(look(&mut world, 1), [poor(true, &[0], &[])]);
@@ -90,7 +90,7 @@ fn a_copy_counts_when_its_node_is_a_member() {
                 members.collect::<Vec<_>>()
             });
         }
-        // Whoever relies on that may lose another disk now.
+        // The status is healthy, so the group must survive the loss of another disk.
         world.crash(0);
         world.nodes[0].store = super::store::Store::new(78);
         world.start(0);
@@ -111,7 +111,7 @@ fn a_node_that_does_not_hold_a_partition_sees_it_as_well() {
         let seen = look(&mut world, node);
         let unusable = seen.iter().filter(|poor| !poor.is_usable);
         let unusable: Vec<u32> = unusable.map(|poor| poor.partition.0).collect();
-        // Each partition has three nodes, from the one of its number on.
+        // Partition n is placed on nodes n, n + 1 and n + 2, modulo 5.
         assert_eq!(unusable, [0, 4], "{seen:?}");
         assert_eq!(seen.len(), 4, "{seen:?}");
     }
@@ -124,7 +124,7 @@ fn a_leader_that_nobody_can_elect_is_missed_only_if_somebody_wants_it() {
     world.crash(0);
     world.run_until(world.now_ms + 1_000);
     assert_eq!(without_leader(&world, 1), 0, "it rests");
-    // The two others do not hear each other, and their detectors say that all is well.
+    // Drop all messages between the two survivors, without triggering their failure detectors.
     world.plan.loss = 1_000;
     let refused = ask(&mut world, 1, &put("second"), 3_000);
     let is_unmet = matches!(refused, Response::Refused(Refusal::QuorumUnmet { .. }));

@@ -30,7 +30,7 @@ use crate::transactions::{Decision, Part, Step, Transaction, Try};
 
 /// How many earlier messages the mutator keeps to take parts from.
 const POOL: usize = 64;
-/// How often it tries to find a mutation that decodes and passes validation.
+/// How many times the mutator tries to find a mutation that decodes and passes validation.
 const ATTEMPTS: usize = 20;
 
 /// Mutates some of the messages in flight. Like the frame decoder, it lets only well-formed ones pass.
@@ -269,7 +269,8 @@ fn peer_cannot_create_a_group_outside_the_layout() {
 
 #[test]
 fn mismatched_response_is_ignored_and_the_request_completes() {
-    // The first has the wrong kind, and the second comes from a node that was not asked.
+    // The first response has the wrong kind, and the second comes from a node that never got the
+    // request.
     for (sender, response) in [(0, Response::Listed(Listed::default())), (2, Response::Item(None))]
     {
         let mut world = three();

@@ -1,4 +1,5 @@
-//! Whole nodes with many clients, in virtual time: every answer must have its place in one order.
+//! Simulation tests of whole nodes with concurrent clients in virtual time. Every history must be
+//! linearizable.
 
 use std::ops::Range;
 use std::panic::catch_unwind;
@@ -32,7 +33,7 @@ use crate::tests::{assert_found, seeded_tests};
 use clients::key;
 use world::{Plan, World};
 
-/// Plays a run, and says what went wrong.
+/// Runs one simulation. Fails if a history is not linearizable or the replicas diverge.
 fn play(plan: Plan, seed: u64, for_ms: u64) -> Result<World, String> {
     let mut world = World::new(plan, seed);
     world.begin();
@@ -128,7 +129,7 @@ fn broken_variants_are_found() {
     }
 }
 
-/// Clients take their time, and some come back after half an hour.
+/// Slow clients, some of which retry after half an hour.
 const SLOW: Plan = Plan {
     pause_ms: 30 * 60 * 1_000,
     rest_ms: 60_000,

@@ -1,4 +1,4 @@
-//! Nodes that come, go, lose their disks, or get an older copy of them.
+//! Tests of nodes that join, leave, lose their disks, or are restored from an old disk image.
 
 use std::ops::Range;
 
@@ -16,9 +16,9 @@ use super::{is_found, play};
 use crate::tests::seeded_tests;
 
 impl World {
-    /// Other nodes should hold the partitions. They hear of it one after the other.
+    /// Picks a random new layout, which each node learns after a random delay.
     pub fn lay_out(&mut self) {
-        // What is lost or rots in the only copy cannot be mended.
+        // Disk loss and corruption cannot be repaired without other replicas.
         let is_harmed = self.plan.losses || self.plan.rots;
         let least = if is_harmed { 3 } else { 1 };
         let count = self.dice.between(least, self.plan.nodes as u64) as usize;
@@ -34,7 +34,7 @@ impl World {
         }
     }
 
-    /// Whether all groups can do without this node's disk.
+    /// Returns true if every group would keep a majority of full replicas without this node's disk.
     fn is_dispensable(&self, node: usize) -> bool {
         let is_lost = |partition: Partition, member: &Member| {
             let other = member.node.0 as usize - 1;
@@ -61,9 +61,10 @@ impl World {
         })
     }
 
-    /// A node loses its disk, and may get an old copy of it. Its store has a new life then.
+    /// Replaces a node's disk with an empty one or an old image, under a new store id.
     pub fn lose_disk(&mut self, node: usize, for_ms: u64) {
-        // Before all know the founding, it may name the lost store as a member.
+        // Wait until all nodes know the bootstrap decision, which could otherwise name the lost
+        // store as a member.
         let is_founded = |groups: &Groups| groups.not_ready().is_none();
         let mut nodes = self.nodes.iter();
         let all_up = nodes.all(|node| node.groups.as_ref().is_some_and(is_founded));
@@ -80,7 +81,8 @@ impl World {
         self.plan_in(for_ms, Doing::Restart(node));
     }
 
-    /// Whether exactly the nodes that should hold the partitions do, and all have the same.
+    /// Checks that each partition is held by exactly its primaries, and that their replicas are
+    /// identical.
     pub fn is_laid_out(&self) -> Result<(), String> {
         for partition in 0..self.plan.partitions {
             let group = Partition(partition);
@@ -103,7 +105,7 @@ impl World {
     }
 }
 
-/// Nodes come and go all the time, beside everything else.
+/// Continuous layout changes and disk losses, in addition to all other faults.
 const MOVES: Plan = Plan { nodes: 5, keys: 6, moves: true, losses: true, ..Plan::ROUGH };
 
 fn members_that_come_go_and_are_lost_lose_nothing(seeds: Range<u64>) {
@@ -128,7 +130,8 @@ fn broken_copies_are_found() {
     is_found(Variant::UnfilledServes, FAR_BEHIND, 200, 8_000);
 }
 
-/// Members fall so far behind that they need many items, and may lead before they have them.
+/// Followers lag far enough to need large snapshots, and may be elected before the transfer
+/// completes.
 const FAR_BEHIND: Plan = Plan {
     nodes: 3,
     partitions: 1,
@@ -182,7 +185,7 @@ fn a_table_made_on_one_node_gets_copies_and_gives_them_back() {
 }
 
 impl World {
-    /// Lets time pass until an operator is told that nothing is lacking.
+    /// Advances the simulation until the status reports no under-replicated partition.
     fn await_whole(&mut self, seed: u64) {
         let until_ms = self.now_ms + 60_000;
         while let Some(poor) = look(self, 1).first() {
@@ -197,7 +200,7 @@ impl World {
         }
     }
 
-    /// Shows that the others do without any one of three nodes.
+    /// Asserts that writes succeed while a random one of three nodes is down.
     fn miss_any(&mut self) {
         let node = self.dice.below(3) as usize;
         self.crash(node);
@@ -205,7 +208,7 @@ impl World {
         self.start(node);
     }
 
-    /// Kills a node at a random moment of a change, twice, and starts it again.
+    /// Crashes and restarts a node twice, at random times.
     fn interrupt(&mut self, node: usize) {
         for _ in 0..2 {
             let (before_ms, away_ms) = (self.dice.below(3_000), self.dice.below(2_500));
@@ -217,7 +220,8 @@ impl World {
     }
 }
 
-/// There are more groups than a node changes or copies at once, so some wait for others.
+/// Uses more groups than the concurrency limits for membership changes and snapshots, so that some
+/// must queue.
 fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile(seeds: Range<u64>) {
     let plan = Plan { partitions: 48, delay_ms: 40, read_ms: 40, ..Plan::CALM };
     for seed in seeds {
@@ -243,7 +247,7 @@ fn many_groups_finish_their_changes_whichever_node_is_killed_meanwhile(seeds: Ra
 seeded_tests!(many_groups_finish_their_changes_whichever_node_is_killed_meanwhile, quick: 2, full: 20);
 
 impl World {
-    /// These nodes are the cluster from now on; each hears of it a little later.
+    /// Sets the cluster's nodes. Each node learns of the change after a random delay.
     fn become_of(&mut self, nodes: Vec<usize>) {
         (self.known, self.layout) = (nodes.clone(), nodes);
         for node in 0..self.plan.nodes {
@@ -252,7 +256,7 @@ impl World {
         }
     }
 
-    /// Cuts a node off for a while.
+    /// Partitions a node from all others for a random duration.
     fn isolate(&mut self, node: usize) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
             self.cuts.extend([(other, node), (node, other)]);
@@ -263,8 +267,8 @@ impl World {
     }
 }
 
-/// An operator takes the next node away as soon as the status says that nothing is lacking, while groups
-/// still move to the last one that came.
+/// Models an operator who replaces the next node as soon as the status is healthy, while groups are
+/// still moving to the previous replacement.
 fn many_groups_become_whole_again_when_one_disk_after_the_other_is_lost(seeds: Range<u64>) {
     let plan = Plan { nodes: 4, partitions: 48, delay_ms: 30, read_ms: 30, ..Plan::CALM };
     for seed in seeds {

@@ -1,4 +1,5 @@
-//! Operations: each counts once, on the state that is there, whoever leads.
+//! Tests that data type operations are applied exactly once and to the latest state, across leader
+//! changes.
 
 use std::sync::Arc;
 
@@ -25,7 +26,7 @@ fn add(number: i64) -> Ask {
     }
 }
 
-/// The number that an operation came to.
+/// Returns the counter value that an operation produced, or `None` if it did not succeed.
 fn sum(response: &Response) -> Option<i64> {
     match response {
         Response::Written { verdict: Verdict::Operated { value, .. }, .. } => {
@@ -55,7 +56,8 @@ fn an_operation_that_is_refused_changes_nothing() {
     assert_eq!(seen, Some(Bytes::from_static(b"7")));
 }
 
-/// Many clients add one at once, and leaders fail. Returns what they were told.
+/// Runs concurrent increments while leaders crash. Fails unless each increment is applied exactly
+/// once.
 fn add_at_once(seed: u64) -> Result<(), String> {
     const CLIENTS: u64 = 40;
     let plan = Plan { partitions: 1, ..Plan::CALM };
@@ -120,7 +122,8 @@ fn operation_that_misses_an_applied_entry_is_found() {
     assert_found(Variant::ReadOvertakesEntry, 0..50, |seed| add_at_once(seed).err());
 }
 
-/// Whether a write that comes while a data type works is kept, whichever is first.
+/// Returns true if a put that races with a running operation is serialized either before or after
+/// it.
 fn keeps_both(seed: u64) -> bool {
     let mut world = three();
     world.dice.0 ^= seed;

@@ -1,4 +1,5 @@
-//! What clients notice when nodes stop, fail or are cut off.
+//! Tests of client-visible behaviour during shutdowns, crashes, disk failures and network
+//! partitions.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -16,7 +17,7 @@ use super::clients::key;
 use super::world::{Happening, Plan, World};
 use crate::tests::seeded_tests;
 
-/// Three nodes that hold one group, led by the first.
+/// Returns a three-node cluster with one group, led by node 0.
 pub fn three() -> World {
     let plan = Plan { partitions: 1, ..Plan::CALM };
     let mut world = World::new(plan, 1);
@@ -46,7 +47,7 @@ pub fn is_done(response: &Response) -> bool {
     )
 }
 
-/// Asks a node, and waits for its response.
+/// Sends a request for item 0 to a node, and waits for the response.
 pub fn ask(world: &mut World, node: usize, ask: &Ask, timeout_ms: u64) -> Response {
     let name = Name(u128::from(world.dice.roll()).to_be_bytes());
     ask_named(world, node, ask, timeout_ms, (name, true))
@@ -62,7 +63,7 @@ pub fn ask_named(
     ask_of(world, node, (&key(0), ask), timeout_ms, named)
 }
 
-/// Asks a node about this item.
+/// Sends a request with the given key and request id to a node, and waits for the response.
 pub fn ask_of(
     world: &mut World,
     node: usize,
@@ -149,8 +150,8 @@ fn a_planned_stop_costs_next_to_nothing() {
     assert!(stopping.is_some_and(Groups::may_stop));
 }
 
-/// The leader's node stops, and starts again, one after the other as in an upgrade. A client writes at
-/// another node all the while.
+/// Repeatedly restarts the leader's node, as in a rolling upgrade, while a client writes through
+/// another node.
 fn no_write_waits_long_while_leaders_stop_in_turn(seeds: Range<u64>) {
     for seed in seeds {
         let plan = Plan { partitions: 1, ..Plan::CALM };
@@ -192,11 +193,11 @@ fn a_node_alone_changes_nothing_and_says_so() {
     let unmet = |may_be_done| Response::Refused(Refusal::QuorumUnmet { may_be_done });
     assert_eq!(refused, unmet(false));
     assert_eq!(ask(&mut world, 2, &Ask::Get, 1_000), unmet(false));
-    // What it has may be old, and was never taken back.
+    // The isolated node still serves stale reads of committed data.
     let stale = ask(&mut world, 2, &Ask::GetStale, 1_000);
     assert_eq!(value(stale), Some(Bytes::from_static(b"first")));
     assert!(is_done(&ask(&mut world, 1, &put("second"), 1_000)));
-    // A leader that is cut off may not know it yet.
+    // An isolated leader may append the write before it notices, so the outcome is unknown.
     world.cuts.clear();
     world.run_until(world.now_ms + 1_000);
     world.cuts.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
@@ -209,7 +210,7 @@ fn a_lone_node_with_a_full_disk_says_so() {
     let mut world = World::new(plan, 1);
     assert!(is_done(&ask(&mut world, 0, &put("first"), 1_000)));
     world.nodes[0].store.is_full = true;
-    // Nobody knows whether the first one comes to the disk yet.
+    // The first write after the disk fills up may still be persisted by a retry.
     let unknown = Response::Refused(Refusal::QuorumUnmet { may_be_done: true });
     assert_eq!(ask(&mut world, 0, &put("second"), 500), unknown);
     let refused = ask(&mut world, 0, &put("third"), 500);
@@ -238,14 +239,14 @@ fn read_after_vote() -> Option<Bytes> {
     let seen = ask(&mut world, 0, &Ask::Get, 1_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"first")));
     world.run_until(world.now_ms + 600_000);
-    // The leader hangs, and hears nothing of what others do meanwhile.
+    // Pause and isolate the leader, so that it misses the election.
     let until_ms = world.now_ms + 4_000;
     world.pause(0, 4_000);
     world.cuts.extend([(0, 1), (1, 0), (0, 2), (2, 0)]);
     assert!(is_done(&ask(&mut world, 2, &put("second"), 3_900)));
     world.run_until(until_ms);
     world.cuts.clear();
-    // It has not missed the others yet either.
+    // The deposed leader's failure detector has not fired yet either.
     let leader = world.nodes[0].groups.as_mut().expect("it runs");
     leader.shell.down.clear();
     value(ask(&mut world, 0, &Ask::Get, 5_000))
@@ -274,7 +275,7 @@ fn a_repetition_gets_the_first_answer() {
     assert_eq!(first, again);
     let seen = ask(&mut world, 2, &Ask::Get, 1_000);
     assert_eq!(value(seen), Some(Bytes::from_static(b"third")));
-    // Refusals of repetitions are remembered as well.
+    // The rejection of a retried request is also recorded for deduplication.
     let name = Name([8; 16]);
     let create = Ask::Put {
         value: Bytes::new(),
@@ -319,7 +320,7 @@ fn a_node_goes_on_whose_disk_fails_a_commit_and_then_stands_still() {
         world.nodes[2].store.stalls_after = Some(answers);
         assert!(is_done(&ask(&mut world, 0, &put(value), 5_000)));
     }
-    // The time to try again comes and goes while a commit is under way.
+    // The retry deadline passes while a commit is still in flight.
     world.run_until(world.now_ms + 3_000);
     let store = &mut world.nodes[2].store;
     (store.is_full, store.stalls_after) = (false, None);
@@ -335,7 +336,8 @@ fn a_node_goes_on_whose_disk_fails_one_of_several_commits_under_way() {
     let mut world = World::new(plan, 1);
     assert!(is_done(&ask(&mut world, 1, &put("first"), 5_000)));
     world.run_until(world.now_ms + 1_000);
-    // The commit of a vote fails. Those with the next leader's entries would fit without it.
+    // The commit of a vote fails. The later commits with the new leader's entries would leave no
+    // log gap, but must fail too.
     world.nodes[4].store.stalls_after = Some(0);
     world.crash(0);
     assert!(is_done(&ask(&mut world, 1, &put("second"), 10_000)));

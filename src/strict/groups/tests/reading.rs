@@ -1,4 +1,4 @@
-//! Lists are as things are at one moment, and readers of changes miss nothing, whatever breaks.
+//! Tests that range scans are linearizable and that the change feed misses no change, under faults.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ fn list(limit: u32, reverse: bool) -> Ask {
     })
 }
 
-/// Sends a request to a node, and returns its number.
+/// Sends a request to a random node, and returns the id under which the response arrives.
 fn send(world: &mut World, partition: u32, key: &ItemKey, ask: Ask, attempt: (Name, bool)) -> u64 {
     let request = 1 + world.dice.roll() / 2;
     let ask = Arc::new(Request {
@@ -51,13 +51,13 @@ fn name(world: &mut World) -> Name {
     Name(u128::from(world.dice.roll()).to_be_bytes())
 }
 
-/// Counts up two items in turn, while others list both.
+/// Increments two items alternately while scans read both. Returns the number of scans checked.
 fn lists_are_moments(seed: u64) -> Result<usize, String> {
     let plan = Plan { nodes: 3, partitions: 1, clients: 0, ..Plan::ROUGH };
     let mut world = World::new(plan, seed);
     world.begin();
     world.run_until(500);
-    // The lists that are under way, each with what was written before it began.
+    // The scans in flight, each with the number of writes completed before it began.
     let mut asked: BTreeMap<u64, u64> = BTreeMap::new();
     let mut seen = 0;
     for step in 0..60 {
@@ -103,7 +103,7 @@ fn lists_are_moments(seed: u64) -> Result<usize, String> {
     Ok(seen)
 }
 
-/// Whether a list may show this that began when so many steps were done.
+/// Checks that a scan is a consistent snapshot and includes all writes completed before it began.
 fn check(done: u64, listed: &Listed) -> Result<(), String> {
     let number = |of: &ItemKey| -> u64 {
         let found = listed.items.iter().find(|(key, _)| key == of);
@@ -153,7 +153,7 @@ fn a_list_does_not_show_what_has_ended() {
     assert_eq!(value(ask(&mut world, 1, &Ask::Get, 1_000)), None);
 }
 
-/// A reader of changes, with what it knows.
+/// A change feed consumer, with its cursors and the latest change of each item.
 #[derive(Default)]
 struct Reader {
     places: BTreeMap<u32, Version>,
@@ -161,7 +161,7 @@ struct Reader {
 }
 
 impl Reader {
-    /// Asks for the changes of a partition until there are no more. Returns false without an answer.
+    /// Reads a partition's changes until caught up. Returns false if a request fails or times out.
     fn read(&mut self, world: &mut World, partition: u32) -> bool {
         loop {
             let place = self.places.get(&partition);
@@ -202,7 +202,7 @@ impl Reader {
     }
 }
 
-/// Follows what clients change, and compares in the end.
+/// Consumes the change feed during a workload, and checks that the result matches the final items.
 fn follow(plan: Plan, seed: u64) {
     let mut world = World::new(plan, seed);
     let mut reader = Reader::default();
@@ -273,13 +273,13 @@ fn a_restored_item_has_its_version_or_a_newer_one() {
     assert_eq!(there, Response::Item(Some(item.clone())));
     let raised = version(&ask(&mut world, 2, &restore(&item, false), 1_000));
     assert!(raised > first);
-    // Another group gave it that version, which this one has not reached.
+    // Restore a version from another group, which this group has not reached yet.
     item.version = Version(raised.0 + 9);
     let ahead = ask(&mut world, 0, &restore(&item, true), 1_000);
     assert_eq!(version(&ahead), item.version);
     let next = version(&ask(&mut world, 0, &put("next"), 1_000));
     assert!(next > item.version);
-    // Versions go on from there, whoever leads and whatever is read from the disk.
+    // The raised version offset must survive leader changes and restarts.
     world.run_until(world.now_ms + 500);
     for node in 0..3 {
         world.crash(node);

@@ -1,5 +1,5 @@
-//! A majority is gone for good: the others found anew what cannot go on, and lose nothing that one of
-//! them has.
+//! Tests of forced reconfiguration after the permanent loss of a majority, which must preserve all
+//! data that a survivor has.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -16,7 +16,8 @@ use super::outages::{ask, is_done, put, three, value};
 use super::world::{BEGINNING_US, Plan, World, id};
 use crate::tests::{assert_found, seeded_tests};
 
-/// Has a node found groups anew without the lost ones, and returns the partitions.
+/// Runs a forced reconfiguration from `node`. Returns the reset partitions, or `None` if it does
+/// not finish within 20 seconds.
 fn recover(world: &mut World, node: usize, lost: &[usize]) -> Option<Vec<Partition>> {
     let lost = Some(lost.iter().copied().map(id).collect());
     world.step(node, Event::Recover { lost });
@@ -39,7 +40,7 @@ fn the_last_of_three_goes_on_alone() {
     let mut world = three();
     let before = version(&ask(&mut world, 1, &Ask::Get, 1_000));
     world.run_until(world.now_ms + 1_000);
-    // The others write once more, and nobody else hears of it.
+    // Commit one more write that the future survivor does not receive.
     world.cuts.extend([(0, 1), (1, 0), (2, 1), (1, 2)]);
     let lost = version(&ask(&mut world, 0, &put("lost"), 1_000));
     world.crash(0);
@@ -56,13 +57,13 @@ fn the_last_of_three_goes_on_alone() {
     assert_eq!(value(seen.clone()), Some(Bytes::from_static(b"first")));
     let written = ask(&mut world, 1, &put("second"), 1_000);
     assert!(version(&written) > version(&seen));
-    // All of that is on the disk.
+    // The reconfiguration and the new write must survive a restart.
     world.crash(1);
     world.start(1);
     let read = ask(&mut world, 1, &Ask::Get, 1_000);
     assert_eq!(version(&read), version(&written));
     assert_eq!(value(read), Some(Bytes::from_static(b"second")));
-    // Whoever comes back has nothing to say.
+    // The lost nodes return, and must not bring back their old state.
     world.start(0);
     world.start(2);
     world.run_until(world.now_ms + 5_000);
@@ -82,7 +83,7 @@ fn versions_rise_above_those_that_came_from_a_backup() {
     };
     world.set_clocks(LATER_MS);
     world.run_until(world.now_ms + 1_000);
-    // The clocks of the cluster that it comes from are half an hour ahead.
+    // The backup comes from a cluster whose clocks are half an hour ahead.
     item.version = Version(BEGINNING_US + LATER_MS * 1_000 + 1_800_000_000);
     let restore = Ask::Restore { item: Box::new(item), keeps_version: true };
     let restored = version(&ask(&mut world, 1, &restore, 1_000));
@@ -109,11 +110,11 @@ fn nothing_is_founded_while_one_that_is_left_is_away() {
     assert_eq!(recover(&mut world, 4, &[0, 1]), None);
     world.start(2);
     let anew = recover(&mut world, 4, &[0, 1]);
-    // Each partition has three nodes, from the one of its number on.
+    // Partition n is placed on nodes n, n + 1 and n + 2, modulo 5.
     assert_eq!(anew, Some(vec![Partition(0), Partition(4)]));
 }
 
-/// All versions that clients were told.
+/// Returns all versions that clients have observed.
 fn told(world: &World) -> Vec<u64> {
     let histories = world.clients.histories.values().flatten();
     let told = histories.filter_map(|operation| match &operation.answer.as_ref()?.1 {
@@ -124,7 +125,7 @@ fn told(world: &World) -> Vec<u64> {
     told.collect()
 }
 
-/// What the disk of the member has that has most of each group.
+/// Returns the item values of the most up-to-date surviving replica of each group.
 fn most(world: &World, left: &[usize]) -> BTreeMap<ItemKey, Bytes> {
     let mut all = BTreeMap::new();
     for partition in 0..world.plan.partitions {
@@ -137,8 +138,8 @@ fn most(world: &World, left: &[usize]) -> BTreeMap<ItemKey, Bytes> {
     all
 }
 
-/// Clients write while three of five nodes go on without the others, and are lost. Returns what goes
-/// wrong afterwards.
+/// Isolates two of five nodes under load, loses the other three, and checks data, versions and
+/// availability after recovery.
 fn play(seed: u64) -> Result<(), String> {
     let plan = Plan { nodes: 5, copies: 5, keys: 6, faults_ms: 0, ..Plan::ROUGH };
     let mut world = World::new(plan, seed);
@@ -146,7 +147,7 @@ fn play(seed: u64) -> Result<(), String> {
     world.run_until(3_000);
     let lost: Vec<usize> = (0..3).map(|step| (seed as usize + step) % 5).collect();
     let left: Vec<usize> = (0..5).filter(|node| !lost.contains(node)).collect();
-    // One of those that are left hears for longer than the other.
+    // Isolate the survivors at different times, so that their logs differ.
     for node in &left {
         for other in (0..5).filter(|other| other != node) {
             world.cuts.extend([(*node, other), (other, *node)]);
@@ -162,7 +163,7 @@ fn play(seed: u64) -> Result<(), String> {
     world.run_until(world.now_ms + 2_000);
     let expected = most(&world, &left);
     let highest = told(&world).into_iter().max().unwrap_or(0);
-    // One of them may crash in the middle.
+    // One survivor crashes, possibly in the middle of the recovery.
     let gone = Some(lost.iter().copied().map(id).collect());
     world.step(left[0], Event::Recover { lost: gone });
     let crashes = left[world.dice.below(2) as usize];
@@ -171,7 +172,7 @@ fn play(seed: u64) -> Result<(), String> {
     world.crash(crashes);
     world.start(crashes);
     let anew = recover(&mut world, left[0], &lost).ok_or("it comes to no end")?;
-    // What the first attempt did is not done again.
+    // Groups that the first attempt has reset are not reset again.
     assert!(anew.len() <= 2, "{anew:?}");
     world.clients.histories.clear();
     world.read_all();
@@ -225,7 +226,7 @@ fn copies_of_disks_make_a_cluster_of_their_own() {
         let old = world.nodes[0].store.clone();
         assert!(is_done(&ask(&mut world, 1, &put("second"), 1_000)));
         (0..3).for_each(|node| world.crash(node));
-        // The copy of the first disk is older than the others.
+        // The image of the first disk is older than the others.
         world.nodes[0].store = old;
         world.cluster = 2;
         let steps: &[&[usize]] = match all_at_once {
@@ -255,8 +256,8 @@ fn copies_of_disks_make_a_cluster_of_their_own() {
     }
 }
 
-/// Each disk is copied at another time, and the copies start one shortly after the other: groups are
-/// founded anew several times, while those of the last time are still being set up.
+/// The disks are cloned at different times and the clones start in quick succession, so several
+/// forced reconfigurations overlap.
 fn copies_that_start_one_after_the_other_have_all_items(seeds: Range<u64>) {
     for seed in seeds {
         let nodes = 3 + 2 * (seed % 2) as usize;
@@ -284,7 +285,7 @@ fn copies_that_start_one_after_the_other_have_all_items(seeds: Range<u64>) {
         let groups = world.nodes.iter().flat_map(|node| &node.store.groups);
         let whole = groups.filter(|(_, copy)| copy.lack.is_none());
         assert!(whole.map(|(_, copy)| copy.items.len()).eq([1; 15]), "seed {seed}");
-        // A member may learn only with the group's next request that its last entry counts.
+        // A follower may not learn that its last entry is committed until the group's next request.
         write_all(&mut world, 0);
         world.run_until(world.now_ms + 5_000);
         assert_eq!(world.is_laid_out(), Ok(()), "seed {seed}");

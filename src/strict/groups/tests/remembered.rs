@@ -1,4 +1,4 @@
-//! Answers that are remembered have a bound.
+//! Tests of the size limit and expiry of the deduplication tables.
 
 use super::super::super::request::{Ask, Name, Refusal, Response};
 use super::outages::{ask, ask_named, is_done, put, three};
@@ -8,7 +8,7 @@ use super::world::World;
 fn the_oldest_answers_go_when_a_node_has_too_many() {
     const MAX_BYTES: usize = 1_000;
     let mut world = three();
-    // It does not lead, so it has to ask.
+    // Node 2 is a follower, so it must ask the leader to expire the records.
     let small = world.nodes[2].groups.as_mut().expect("it runs");
     small.max_answer_bytes = MAX_BYTES;
     let (old, young) = (Name([1; 16]), Name([2; 16]));

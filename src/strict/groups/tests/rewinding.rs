@@ -1,4 +1,5 @@
-//! Any moment restored: what a table's history says that it was, by the rule of `backup/history.rs`.
+//! A reference implementation of point-in-time restore from a table's history, using the same rule
+//! as the backup crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,10 +7,10 @@ use super::super::super::derived::history::Record;
 use super::super::super::id::ItemKey;
 use super::super::super::request::Item;
 
-/// The items as of a time. `records` have their times, and those of one item are in their order.
+/// Returns the items as of `at_us`. `records` are timestamped, and ordered per item.
 ///
-/// A change is undone if its whole transaction came later. With it go the later changes of its item, and the
-/// rest of their transactions.
+/// A change is undone if its whole transaction is later than `at_us`. Undoing it also undoes the
+/// item's later changes and, transitively, the rest of their transactions.
 pub fn rewound(
     items: &BTreeMap<ItemKey, Item>,
     records: &[(u64, Record)],

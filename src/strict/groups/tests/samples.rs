@@ -87,7 +87,7 @@ fn of_group<T>(parts: Vec<T>) -> Vec<(Partition, T)> {
     parts.into_iter().map(|part| (GROUP, part)).collect()
 }
 
-/// A message in which every field is used.
+/// Returns a message in which every field is populated.
 fn full_message() -> Message {
     let forwarded = Ask {
         question: 34,
@@ -111,7 +111,7 @@ fn full_message() -> Message {
     }
 }
 
-/// The full message, and one short message for each of its parts, which suits the fuzzer better.
+/// Returns the full message, plus one short message per part, which makes a better fuzzer seed.
 fn messages() -> Vec<Message> {
     let full = full_message();
     let mut messages = vec![full.clone()];

@@ -1,6 +1,6 @@
-//! A store in memory that keeps the promises of [`storage`](super::super::super::storage), and
-//! nothing more: commits wait for each other, reads may return what was there when they were asked
-//! for, and a crash loses what was not synced.
+//! An in-memory store that provides only the minimum guarantees of [`storage`](crate::storage).
+//! Commits are queued, reads may return the state from when they were submitted, and a crash loses
+//! unsynced writes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use super::super::super::storage::{
 };
 use super::dice::Dice;
 
-/// What the disk has of a group.
+/// The durable state of one group on a simulated disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Copy {
     vote: Vote,
@@ -25,7 +25,7 @@ pub struct Copy {
     pub items: BTreeMap<ItemKey, Item>,
     pub answers: BTreeMap<Name, Answer>,
     pub lack: Option<Lack>,
-    /// Items whose rows cannot be read.
+    /// The keys of the rows that are simulated as corrupt.
     pub damaged: BTreeSet<ItemKey>,
     pub notes: Notes,
 }
@@ -35,13 +35,14 @@ pub struct Store {
     pub life: u64,
     founding: Option<Bytes>,
     pub groups: BTreeMap<Partition, Copy>,
-    /// Changes that are not on disk yet.
+    /// The submitted writes that are not durable yet, with their job ids.
     waiting: Vec<(u64, StrictRequest)>,
-    /// The number of each group's last commit that took effect.
+    /// The sequence number of each group's last successful commit.
     last_commits: BTreeMap<Partition, u64>,
-    /// Whether every commit fails, as on a full disk.
+    /// True if every commit fails, as on a full disk.
     pub is_full: bool,
-    /// How many more changes it answers before it stands still; none if it does not.
+    /// The number of further writes that complete before the store stalls, or `None` if it never
+    /// stalls.
     pub stalls_after: Option<usize>,
 }
 
@@ -50,12 +51,12 @@ impl Store {
         Store { life, ..Store::default() }
     }
 
-    /// What is on this disk, as another life.
+    /// Returns the same durable data under a new store id, as after restoring a disk image.
     pub fn with_life(self, life: u64) -> Self {
         Store { life, waiting: Vec::new(), is_full: false, ..self }
     }
 
-    /// What a process finds when it starts.
+    /// Returns the state that a node loads at startup.
     pub fn kept(&self) -> Kept {
         Kept {
             life: self.life,
@@ -64,14 +65,14 @@ impl Store {
         }
     }
 
-    /// Takes a change, and returns whether it has to be synced soon.
+    /// Queues a write. Returns false if its fsync may be deferred.
     pub fn submit(&mut self, job: u64, request: StrictRequest) -> bool {
         let is_urgent = !matches!(&request, StrictRequest::Commit(commit) if commit.may_wait);
         self.waiting.push((job, request));
         is_urgent
     }
 
-    /// Puts the first of the waiting changes on disk.
+    /// Makes the oldest `count` queued writes durable, and returns their replies.
     pub fn sync(&mut self, how_many: usize) -> Vec<(u64, Result<StrictReply, String>)> {
         let mut how_many = how_many.min(self.waiting.len());
         if let Some(left) = &mut self.stalls_after {
@@ -90,7 +91,7 @@ impl Store {
         done.collect()
     }
 
-    /// The process ends. Some of the first changes may have reached the disk.
+    /// Simulates a crash, which a random prefix of the queued writes survives.
     pub fn crash(&mut self, dice: &mut Dice) {
         let written = dice.below(self.waiting.len() as u64 + 1) as usize;
         self.sync(written);
@@ -119,7 +120,7 @@ impl Store {
                 if commit.follows && number != *last + 1 {
                     return Err("the commit before this one failed".into());
                 }
-                // All of a commit is done, or nothing.
+                // Validate first, because a commit must be atomic.
                 copy.check(&commit)?;
                 copy.commit(commit);
                 if number != 0 {
@@ -207,7 +208,8 @@ impl Store {
 }
 
 impl Copy {
-    /// The last entry of its log, by its term, and the values of all items after it.
+    /// Returns the term and index of the last log entry, and the item values after applying the
+    /// whole log.
     pub fn outcome(&self) -> ((Term, Index), BTreeMap<ItemKey, Bytes>) {
         let mut after = self.clone();
         let log = std::mem::take(&mut after.log);
@@ -238,7 +240,8 @@ impl Copy {
         }
     }
 
-    /// A page has one item, or some answers. Each life of a store has these in an order of its own.
+    /// Reads a snapshot page of one item or a batch of deduplication records. The order of the
+    /// records depends on the store id.
     fn page(&self, from: &Mark, life: u64) -> Page {
         let mut page = Page {
             state: self.state.clone(),
@@ -338,7 +341,7 @@ impl Copy {
         }
         let forgotten_us = self.state.forgotten_us;
         self.answers.retain(|_, answer| answer.sent_us >= forgotten_us);
-        // What is not applied stays, whatever the group says.
+        // Never compact unapplied entries, even if the commit asks for it.
         let trim_before = commit.trim_before.min(self.state.applied.0 + 1);
         self.log = self.log.split_off(&trim_before);
     }

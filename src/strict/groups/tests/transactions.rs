@@ -1,6 +1,7 @@
-//! A bank: tellers move money between accounts while nodes fail. Each picture and each list of all
-//! accounts must add up, and so must each moment that their history restores. What was called done is done
-//! once, and what was refused is not.
+//! Bank test: clients transfer money between accounts while nodes fail.
+//!
+//! Every read-only transaction, scan and point-in-time restore must show the same total balance. An
+//! acknowledged transfer is applied exactly once, and a rejected transfer is never applied.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -28,7 +29,7 @@ const TABLE: TableId = TableId(7);
 const HISTORY: Shelf = Shelf([1; 8]);
 const ACCOUNTS: u32 = 4;
 const EACH: i64 = 100;
-/// How long a teller waits for a node before it asks another one, in milliseconds.
+/// Time after which a client retries on another node, in milliseconds.
 const TIMEOUT_MS: u64 = 2_000;
 
 const PLAN: Plan = Plan { clients: 0, ..Plan::ROUGH };
@@ -51,17 +52,17 @@ fn amount(item: &Item) -> i64 {
     text.parse().expect("it is a number")
 }
 
-/// What a teller is about.
+/// The operation that a bank client is running.
 #[derive(Clone, Debug)]
 enum Task {
-    /// It reads the accounts between which it wants to move money, or all of them.
+    /// Reads the two accounts of a planned transfer, or all accounts.
     Look(Vec<u32>),
     Move {
         number: u64,
     },
 }
 
-/// A request of a teller, which it sends until it has an answer.
+/// A client request that is retried until its outcome is known.
 #[derive(Clone, Debug)]
 struct Asked {
     task: Task,
@@ -133,7 +134,7 @@ impl Bank {
         }
     }
 
-    /// Sends a request, perhaps once more, to any node that is up.
+    /// Sends one attempt of the request to a random node. Schedules a retry if that node is down.
     fn send(&mut self, asked: &mut Asked) {
         let world = &mut self.world;
         asked.request = 1 + world.dice.roll() / 2;
@@ -170,7 +171,8 @@ impl Bank {
         world.step(node, event);
     }
 
-    /// Asks until there is an answer.
+    /// Retries the request until it is not rejected, and returns the response. Panics after
+    /// `timeout_ms`.
     fn ask(&mut self, mut asked: Asked, for_ms: u64) -> Response {
         let until_ms = self.world.now_ms + for_ms;
         while self.world.now_ms < until_ms {
@@ -187,7 +189,7 @@ impl Bank {
         panic!("there is no answer to {asked:?}");
     }
 
-    /// The next thing that a teller does.
+    /// Generates a client's next read: a scan, or a read-only transaction on two or all accounts.
     fn next(&mut self) -> Asked {
         let partitions = self.world.plan.partitions;
         let lot = self.world.dice.below(10);
@@ -215,7 +217,8 @@ impl Bank {
         asked
     }
 
-    /// Takes the answer to a teller's request, and returns what it does next, if that is clear.
+    /// Records or checks a response. Returns the transfer that follows a read of two accounts, and
+    /// otherwise `None`.
     fn take(&mut self, asked: &Asked, response: Response) -> Result<Option<Asked>, String> {
         let items = match (&asked.task, response) {
             (_, Response::Refused(refusal)) => {
@@ -278,7 +281,8 @@ impl Bank {
         Ok(Some(asked))
     }
 
-    /// Has all tellers work for a while.
+    /// Runs all clients until `until_ms`. Idle clients start new requests only if `starts_requests`
+    /// is set.
     fn work(&mut self, until_ms: u64, begins: bool) -> Result<(), String> {
         while self.world.now_ms < until_ms {
             self.world.run_until(self.world.now_ms + 1);
@@ -316,7 +320,7 @@ impl Bank {
         Ok(())
     }
 
-    /// Ends all faults, and looks whether everything is as the tellers were told.
+    /// Heals all faults, then checks the final state against the responses that clients received.
     fn close(&mut self) -> Result<(), String> {
         self.world.finish();
         self.work(self.world.now_ms + 10_000, false)?;
@@ -358,7 +362,7 @@ impl Bank {
         self.restore_each_moment(&(0..ACCOUNTS).map(now).collect())
     }
 
-    /// The history of a group, with the time of each record.
+    /// Reads all history records of a Raft group, with their timestamps.
     fn history(&mut self, partition: Partition) -> Vec<(u64, Record)> {
         let (mut records, mut begin) = (Vec::new(), Begin::Start);
         loop {
@@ -379,18 +383,20 @@ impl Bank {
         }
     }
 
-    /// Goes back to the time of each record: the accounts have to add up.
+    /// Restores the accounts to the timestamp of every history record, and checks the total
+    /// balance.
     fn restore_each_moment(&mut self, accounts: &BTreeMap<ItemKey, Item>) -> Result<(), String> {
         let groups = (0..self.world.plan.partitions).map(Partition);
         let records: Vec<_> = groups.flat_map(|group| self.history(group)).collect();
-        // Each move has three parts, and the opening one for each account.
+        // Each transfer writes three records, and the initial deposit writes one per account.
         if records.len() < 3 * self.done.len() + ACCOUNTS as usize {
             return Err(format!("the history has only {} records", records.len()));
         }
         for at_us in records.iter().map(|(at_us, _)| *at_us).collect::<BTreeSet<_>>() {
             let then = rewound(accounts, &records, at_us);
             let sum: i64 = then.values().map(amount).sum();
-            // By a slow clock a move may be earlier than the opening, and is undone with it.
+            // With clock skew a transfer can predate the initial deposit. Both are then undone,
+            // leaving no accounts.
             if sum != EACH * i64::from(ACCOUNTS) && !then.is_empty() {
                 return Err(format!("as of {at_us} the accounts add up to {sum}: {then:?}"));
             }
@@ -399,7 +405,8 @@ impl Bank {
     }
 }
 
-/// Plays a run, and says what is wrong, or how many moves and pictures there were.
+/// Runs one simulation. Returns the numbers of committed transfers and snapshot reads, or the
+/// violation.
 fn play(plan: Plan, seed: u64) -> Result<(usize, u64), String> {
     let mut bank = Bank::new(plan, seed);
     bank.world.begin();
@@ -415,7 +422,7 @@ fn play(plan: Plan, seed: u64) -> Result<(usize, u64), String> {
 fn plan_of(seed: u64) -> Plan {
     Plan {
         partitions: 1 + (seed % 3) as u32,
-        // Groups take their claims along when they move.
+        // Write intents must survive when a Raft group moves to other nodes.
         nodes: if seed % 4 == 3 { 5 } else { 4 },
         moves: seed % 4 == 3,
         ..PLAN
@@ -458,7 +465,7 @@ fn broken_transactions_are_noticed() {
 #[test]
 fn a_write_waits_for_a_claim_and_then_comes_through() {
     let mut bank = Bank::new(Plan { clients: 0, ..Plan::CALM }, 3);
-    // The coordinator's node dies in the middle.
+    // Crash the coordinator in the middle of a transaction.
     let parts = (0..ACCOUNTS).map(|number| bank.part(account(number), number, put("0")));
     let parts = parts.collect();
     let mut asked = bank.transaction(parts);

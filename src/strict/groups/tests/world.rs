@@ -1,5 +1,5 @@
-//! Whole nodes in virtual time: their groups, stores, clocks and network, with faults in all of
-//! them. A seed repeats a run.
+//! Deterministic simulation of a cluster in virtual time, with fault injection in nodes, stores,
+//! clocks and the network. The seed determines the run.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,10 +16,10 @@ use super::dice::Dice;
 use super::malformed::Mutator;
 use super::store::Store;
 
-/// The time at which runs begin, in microseconds since the Unix epoch.
+/// Wall clock time at which simulations start, in microseconds since the Unix epoch.
 pub const BEGINNING_US: u64 = 1_700_000_000_000_000;
 
-/// What a run is like.
+/// Cluster size, workload and fault rates of a simulation.
 #[derive(Clone, Copy, Debug)]
 pub struct Plan {
     pub nodes: usize,
@@ -27,34 +27,34 @@ pub struct Plan {
     pub partitions: u32,
     pub keys: u32,
     pub clients: usize,
-    /// Of a thousand messages, how many are lost, and how many come twice.
+    /// Messages dropped per thousand sent.
     pub loss: u64,
     pub duplication: u64,
-    /// How long messages travel at most.
+    /// Maximum network delay.
     pub delay_ms: u64,
-    /// How long reads of a store take at most.
+    /// Maximum latency of a store read.
     pub read_ms: u64,
-    /// The time between faults; 0 for none.
+    /// Time between injected faults; 0 disables them.
     pub faults_ms: u64,
-    /// How far clocks may be wrong.
+    /// Maximum clock skew.
     pub skew_ms: u64,
-    /// How long clients wait at most before they send again.
+    /// Maximum time that a client waits before a retry.
     pub pause_ms: u64,
-    /// How long clients rest at most between requests.
+    /// Maximum time that a client idles between requests.
     pub rest_ms: u64,
-    /// How long faults last at most.
+    /// Maximum duration of an injected fault.
     pub broken_ms: u64,
-    /// Whether nodes come and go.
+    /// Whether nodes join and leave the cluster.
     pub moves: bool,
-    /// Whether they lose their disks, or get old copies of them. At least three nodes hold each
-    /// partition then.
+    /// Whether disks are wiped or restored from old snapshots. Each partition then has at least
+    /// three replicas.
     pub losses: bool,
-    /// Whether rows of items rot.
+    /// Whether stored rows are corrupted.
     pub rots: bool,
 }
 
 impl Plan {
-    /// Three nodes, and all is well.
+    /// Three nodes without faults.
     pub const CALM: Plan = Plan {
         nodes: 3,
         copies: 3,
@@ -75,7 +75,7 @@ impl Plan {
         rots: false,
     };
 
-    /// Everything goes wrong that may.
+    /// Four nodes with injected faults, clock skew, and message loss, duplication and delay.
     pub const ROUGH: Plan = Plan {
         nodes: 4,
         clients: 8,
@@ -89,7 +89,7 @@ impl Plan {
     };
 }
 
-/// A data type that adds numbers, and takes none below zero.
+/// Simulates a counter module that adds the operand to the state and rejects a negative result.
 fn add(run: &Run) -> Made {
     let number = |bytes: &Bytes| -> i64 {
         let text = std::str::from_utf8(bytes).expect("it is text");
@@ -114,13 +114,14 @@ pub fn id(node: usize) -> NodeId {
 pub struct Node {
     pub groups: Option<Groups>,
     pub store: Store,
-    /// The number of the process: what was on the way to an earlier one is lost.
+    /// Incremented at each start and crash. Events scheduled for an earlier incarnation are
+    /// dropped.
     process: u64,
     skew_ms: u64,
     paused_until_ms: u64,
-    /// The nodes that this one's detector calls down.
+    /// Peers that this node's failure detector considers down.
     suspects: BTreeSet<usize>,
-    /// A copy of its disk.
+    /// A snapshot of the node's disk, for simulating a restore.
     pub copy: Option<Store>,
 }
 
@@ -131,7 +132,7 @@ pub enum Happening {
         sent_ms: u64,
         bytes: Vec<u8>,
     },
-    /// The message stayed where it was.
+    /// The transport reports that a message was never sent.
     Returns {
         to: usize,
         bytes: Vec<u8>,
@@ -139,7 +140,7 @@ pub enum Happening {
     Read {
         job: u64,
         request: Box<StrictRequest>,
-        /// What the store had when it was asked, if it looked at once.
+        /// The result if the read ran at submission; `None` if it runs at completion.
         result: Option<Result<StrictReply, String>>,
     },
     Ran {
@@ -155,25 +156,26 @@ pub struct World {
     pub plan: Plan,
     pub dice: Dice,
     pub now_ms: u64,
-    /// Rises with everything that happens: the clock of the histories.
+    /// Incremented at every event. Orders the operations in client histories.
     pub moment: u64,
     queue: BTreeMap<(u64, u64), (usize, u64, Happening)>,
-    /// What clients and faults do next.
+    /// Pending client and fault-injection actions, ordered by time.
     agenda: BTreeMap<(u64, u64), Doing>,
     pub nodes: Vec<Node>,
-    /// The nodes that should hold partitions.
+    /// The nodes that partitions are assigned to.
     pub layout: Vec<usize>,
-    /// The nodes of the cluster, and its id.
+    /// All cluster members, including those without partitions.
     pub known: Vec<usize>,
     pub cluster: u64,
-    /// The links that lose everything.
+    /// Directed links `(from, to)` that drop all messages.
     pub cuts: BTreeSet<(usize, usize)>,
     pub clients: Clients,
-    /// Responses to requests that no client of the plan sent.
+    /// Responses to requests that the test sent directly, not through a simulated client.
     pub responses: BTreeMap<u64, Response>,
     pub messages: u64,
     pub faults: Vec<String>,
-    /// Whether the test has made copies differ. Else no node may report that they do.
+    /// Whether the test made replicas diverge on purpose. Otherwise a divergence report fails the
+    /// test.
     pub may_differ: bool,
     /// Mutates messages in flight, if set.
     pub mutator: Option<Mutator>,
@@ -243,7 +245,7 @@ impl World {
         self.agenda.insert(at, doing);
     }
 
-    /// Somebody sets all clocks ahead.
+    /// Steps the wall clocks of all nodes forward.
     pub fn set_clocks(&mut self, ahead_ms: u64) {
         for node in &mut self.nodes {
             node.skew_ms += ahead_ms;
@@ -266,7 +268,7 @@ impl World {
         self.later(50, node, Happening::Detects);
     }
 
-    /// The nodes that should hold a partition.
+    /// Returns the nodes that the layout assigns a partition to.
     pub fn owners(&self, partition: u32) -> Vec<NodeId> {
         let count = self.layout.len();
         let place = |copy: usize| self.layout[(partition as usize + copy) % count];
@@ -274,7 +276,7 @@ impl World {
         copies.map(|copy| id(place(copy))).collect()
     }
 
-    /// Tells a node the present layout.
+    /// Sends the current layout to a node.
     pub fn tell_layout(&mut self, node: usize) {
         let partitions = 0..self.plan.partitions;
         let wanted = Event::Wanted {
@@ -288,7 +290,7 @@ impl World {
         self.step(node, wanted);
     }
 
-    /// Ends a node's process without warning.
+    /// Kills a node's process without a clean shutdown.
     pub fn crash(&mut self, node: usize) {
         self.tell(|| format!("node {node} crashes"));
         self.nodes[node].groups = None;
@@ -305,7 +307,7 @@ impl World {
         self.nodes[node].groups.is_some()
     }
 
-    /// Gives a node an event, and carries out what it asks for.
+    /// Delivers an event to a node and executes the resulting effects.
     pub fn step(&mut self, node: usize, event: Event) {
         let now = self.now(node);
         let Some(groups) = &mut self.nodes[node].groups else {
@@ -319,7 +321,7 @@ impl World {
         self.carry_out(node, effects);
     }
 
-    /// Does what a node's groups ask for.
+    /// Executes the effects that a node's Raft groups emitted.
     pub fn carry_out(&mut self, node: usize, effects: Vec<Effect>) {
         for effect in effects {
             match effect {
@@ -357,7 +359,7 @@ impl World {
         self.messages += 1;
         if self.messages > 10_000 + 5 * self.now_ms {
             if self.mutator.is_some() {
-                // Nodes that were lied to may never agree again.
+                // Nodes that received mutated messages may never converge.
                 return;
             }
             let trace = self.trace.take().unwrap_or_default();
@@ -411,7 +413,7 @@ impl World {
         self.later(in_ms, node, Happening::Synced);
     }
 
-    /// Lets time pass until the given one.
+    /// Processes events and actions until virtual time reaches `until_ms`.
     pub fn run_until(&mut self, until_ms: u64) {
         loop {
             let event_ms = self.queue.first_key_value().map(|((at_ms, _), _)| *at_ms);
@@ -479,7 +481,7 @@ impl World {
         }
     }
 
-    /// A node's detector looks at the others.
+    /// Simulates a node's failure detector: reports peers that became unreachable or recovered.
     fn detect(&mut self, node: usize) {
         for other in (0..self.plan.nodes).filter(|other| *other != node) {
             let is_heard = self.is_up(other) && !self.cuts.contains(&(other, node));

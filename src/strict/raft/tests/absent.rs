@@ -1,5 +1,5 @@
-//! A node keeps the log for a member that is away. Then another member goes for good, and the rest has
-//! everything together.
+//! Tests that a witness and one full replica preserve all data after the other two replicas fail in
+//! turn.
 
 use super::world::World;
 use crate::entry::Members;
@@ -13,7 +13,8 @@ fn leader(world: &World) -> Option<usize> {
     (0..world.nodes.len()).find(serves)
 }
 
-/// Lets clients write for some time, and has the leader see to these members.
+/// Runs reads and writes while the leader moves towards the target membership. Returns the number
+/// of accepted writes.
 fn work(world: &mut World, wish: &Members, for_ms: u64) -> u64 {
     let end = world.now + for_ms;
     let mut written = 0;
@@ -38,7 +39,8 @@ fn one_member_and_the_log_have_everything() {
         let [a, b, c, d] = [0, 1, 2, 3].map(|place| world.nodes[place].me);
         let all = Members::of(vec![a, b, c]);
         work(&mut world, &all, 3_000);
-        // In half of the runs it only seems to be away, and goes with the leader.
+        // In half of the runs the replaced member stays up, and later fails together with the
+        // leader.
         if seed % 2 > 0 || leader(&world) == Some(2) {
             world.kill(2);
         }
@@ -55,7 +57,8 @@ fn one_member_and_the_log_have_everything() {
             let raft = world.nodes[first].raft.as_ref();
             raft.is_some_and(|raft| raft.members().are(&lent) && raft.members().outgoing.is_empty())
         };
-        // The other one lacks some of the log while the vote is lent, and the leader may go at once.
+        // The other full replica lags while the witness is added, and the leader may fail right
+        // afterwards.
         if seed % 2 == 0 {
             world.cut(first, lame);
         }
@@ -82,7 +85,7 @@ fn one_member_and_the_log_have_everything() {
         assert_eq!(world.promises.wrong, None, "seed {seed}");
         assert!(written > 20, "seed {seed}: {written} writes");
         assert_eq!(leader(&world), Some(lame), "seed {seed}: it has the items");
-        // The absent ones come back, and the log is needed no more.
+        // The failed members recover, and the witness is removed.
         world.heal();
         work(&mut world, &all, 10_000);
         assert_eq!(world.promises.wrong, None, "seed {seed}");

@@ -1,4 +1,5 @@
-//! The store of one member, as the promises of [`storage`](crate::storage) describe it.
+//! A simulated store for one Raft member, with the guarantees described in
+//! [`storage`](crate::storage).
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -7,14 +8,15 @@ use crate::entry::{Command, Entry, Index, Member, Members, Term};
 use crate::id::Partition;
 use crate::storage::{Lack, Saved, Vote};
 
-/// What a member asks its store to do in one commit.
+/// One atomic write to the simulated disk.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Write {
-    /// The number to call back with.
+    /// The id to report to Raft when the write completes.
     pub number: Option<u64>,
-    /// The member has the items as of this entry, and keeps its log after it or not.
+    /// A snapshot to install: its log position, its membership, and whether later log entries are
+    /// retained.
     pub copied: Option<((Index, Term), Members, bool)>,
-    /// Whether its items are whole from now on, if that changes.
+    /// Sets whether the replica has full state. `None` leaves it unchanged.
     pub whole: Option<bool>,
     pub vote: Option<Vote>,
     pub append: Vec<Arc<Entry>>,
@@ -22,7 +24,7 @@ pub struct Write {
     pub trim_before: Index,
 }
 
-/// What is on the disk, and what is on its way there.
+/// A member's durable state and its queue of pending writes.
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 pub struct Disk {
     pub vote: Vote,
@@ -30,13 +32,13 @@ pub struct Disk {
     pub members: Members,
     pub log: VecDeque<Arc<Entry>>,
     pub first: Index,
-    /// Whether it has all items.
+    /// True if the replica has all items.
     pub whole: bool,
     pub waiting: VecDeque<Write>,
 }
 
 impl Disk {
-    /// The store of a member of a new group, or of a node that holds nothing.
+    /// Creates the disk of an initial member, or of a non-member if `voters` is empty.
     pub fn new(voters: Vec<Member>) -> Self {
         let members = Members { voters, ..Members::default() };
         Disk {
@@ -50,7 +52,8 @@ impl Disk {
         }
     }
 
-    /// Does the first write that waits, and returns the number to call back with.
+    /// Completes the oldest pending write. Returns its id, or `None` if it has none or no write is
+    /// pending.
     pub fn write(&mut self) -> Option<u64> {
         let write = self.waiting.pop_front()?;
         if let Some((applied, members, keeps)) = write.copied {
@@ -80,7 +83,8 @@ impl Disk {
         self.first = self.first.max(before);
     }
 
-    /// Loses power. Some of the writes that wait may have been done, in their order.
+    /// Simulates power loss: the first `completed_writes` pending writes survive, and the rest are
+    /// lost.
     pub fn crash(&mut self, done: usize) {
         for _ in 0..done.min(self.waiting.len()) {
             self.write();
@@ -88,8 +92,8 @@ impl Disk {
         self.waiting.clear();
     }
 
-    /// Entries from this index on, as [`StrictRequest::Entries`](crate::storage::StrictRequest)
-    /// returns them.
+    /// Reads entries from index `from`. Like the real store, returns none if that index is
+    /// compacted.
     pub fn read(&self, from: Index, limit: usize) -> Vec<Entry> {
         if from < self.first {
             return Vec::new();
@@ -98,7 +102,7 @@ impl Disk {
         entries.take(limit).map(|it| Entry::clone(it)).collect()
     }
 
-    /// The group is over for this member: only its vote stays, and how far it knew the log.
+    /// Deletes the replica, keeping only the hard state and the last known committed position.
     pub fn leave(&mut self, reached: (Index, Term)) {
         self.crash(usize::MAX);
         *self = Disk {
@@ -110,7 +114,7 @@ impl Disk {
         };
     }
 
-    /// What a member gets when it starts.
+    /// Returns the state from which the member restarts.
     pub fn saved(&self) -> Saved {
         let tail = self.log.iter().filter(|it| it.index > self.applied.0);
         Saved {

@@ -1,4 +1,5 @@
-//! Shows that groups agree: random runs, a model, and broken variants that both must find.
+//! Raft safety and liveness tests: randomized simulation, model checking, and planted bugs that
+//! these must detect.
 
 mod absent;
 mod disk;

@@ -1,13 +1,12 @@
-//! A model checker that tries every order of events among three members.
+//! Model checks Raft by exploring all interleavings of events among three members.
 //!
-//! Each state has the real machines, the disks with what waits to be written, and the messages under
-//! way. `stateright` visits all states to which the actions within some [`Bounds`] lead; a violation
-//! comes with the shortest way to it.
+//! A model state holds the production state machines, their disks with pending writes, and the
+//! in-flight messages. `stateright` visits every state reachable within the [`ModelBounds`], and
+//! reports the shortest trace to a violation.
 //!
-//! Any message may arrive in any order, or never. Time is left out: members stand for election at
-//! any moment, without asking first who would vote for them, and nobody refuses a vote because it
-//! hears from a leader. What a message of an earlier term does, how members change, and what time
-//! does, is for the random runs.
+//! Messages may be reordered or lost. Time is not modelled: members campaign at any moment without
+//! pre-vote, and grant votes even if they have a live leader. The randomized tests cover stale-term
+//! messages, general membership changes and timers.
 
 mod situations;
 
@@ -25,40 +24,40 @@ use crate::groups::polls::{Count, Terms, Voucher};
 use crate::id::NodeId;
 use crate::sabotage::{self, Variant};
 
-/// The present time, always.
+/// The fixed clock value, since the model has no time.
 const NOW_MS: u64 = 1_000_000;
 
-/// How much may happen.
+/// Limits on the events that the model checker explores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 struct Bounds {
-    /// Who stands for election, in this order. The members are alike at first, so few orders show
-    /// as much as all.
+    /// The nodes that campaign, in order. The members start out symmetric, so a few orders cover
+    /// all cases.
     elections: &'static [usize],
-    /// How many nodes there are. The first three are members at first.
+    /// The number of nodes. The first three are the initial members.
     nodes: u8,
-    /// Who hears nothing.
+    /// A node that receives no messages.
     away: Option<usize>,
-    /// Whether leaders' messages are lost, so that elections are all that happens.
+    /// True if all AppendEntries messages are dropped, so that only elections are explored.
     votes_alone: bool,
-    /// How many crashes there are.
+    /// The maximum number of crashes.
     crashes: u8,
-    /// Who may write and read, each once.
+    /// The node that may propose one write. `reader` may issue one ReadIndex read.
     writer: Option<usize>,
     reader: Option<usize>,
-    /// Who may read once by way of a poll.
+    /// The node that may issue one read through batched ReadIndex.
     poller: Option<usize>,
 }
 
-/// The machine as it is, or with something broken.
+/// The `stateright` model of a Raft group, optionally with a planted bug.
 struct Machine {
     bounds: Bounds,
-    /// What has happened before.
+    /// Builds the state from which exploration starts.
     prologue: fn(&mut State),
     broken: Option<Variant>,
 }
 
 impl Machine {
-    /// Has something happen.
+    /// Applies a transition to the state, with the planted bug enabled if there is one.
     fn advance(&self, mut state: State, happen: impl FnOnce(&mut State)) -> State {
         match self.broken {
             Some(variant) => sabotage::with(variant, || happen(&mut state)),
@@ -73,27 +72,28 @@ struct Place {
     me: Member,
     raft: Raft,
     disk: Disk,
-    /// Proposals without an answer.
+    /// The log indexes of this member's pending proposals.
     proposed: Vec<Index>,
-    /// The round of a read without an answer, and what it must see.
+    /// A pending read: its ReadIndex round, and the lowest index that it must observe.
     reading: Option<(u64, Index)>,
-    /// What the node says of its terms, and who vouches for its leadership.
+    /// The node's term change counter for batched ReadIndex.
     terms: Terms,
     term: Term,
     voucher: Option<Voucher>,
-    /// A read that waits for a poll: who vouches for it, what it read, and what it must see.
+    /// A read waiting for a probe: the follower's acknowledgement, the index read, and the lowest
+    /// index that it must observe.
     polling: Option<(Voucher, Index, Index)>,
 }
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
 enum Letter {
-    /// What a member says, and what its node says of its terms.
+    /// A Raft message with the sender's term change counter.
     Raft(Message, Count),
     Poll,
     Polled(Count),
 }
 
-/// A message under way, with its hash, by which messages are sorted.
+/// An in-flight message: its hash, which is the sort key, then sender, recipient and payload.
 type Flying = (u64, Member, usize, Letter);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -155,7 +155,8 @@ impl State {
         }
     }
 
-    /// Has these members write and get messages, until this is so, or nothing is left to do.
+    /// Completes disk writes and delivers messages on `active_nodes` until `is_done` holds or no
+    /// event remains.
     fn run(&mut self, among: &[usize], is_done: impl Fn(&State) -> bool) {
         while !is_done(self) {
             let is_writing = |at: &&usize| !self.places[**at].disk.waiting.is_empty();
@@ -198,7 +199,7 @@ impl State {
                 }
             }
             Action::Write(_) => {
-                // The store makes one commit of all that waits.
+                // The store batches all pending writes into one commit.
                 while let Some(number) = place.disk.write() {
                     place.raft.on_saved(NOW_MS, number, &mut deeds);
                 }
@@ -214,13 +215,13 @@ impl State {
                 place.proposed.clear();
                 place.reading = None;
                 (place.voucher, place.polling) = (None, None);
-                // No count comes again.
+                // The term change counter must not repeat a value after a restart.
                 place.terms = Terms::new(1_000 * (1 + u64::from(self.left.crashes)));
                 place.raft = Raft::new(place.me, &place.disk.saved(), NOW_MS, 0);
             }
             Action::Propose(_) => {
                 self.left.writer = None;
-                // It is so large that it travels alone.
+                // The entry is large enough to need its own AppendEntries message.
                 let command = put(1, 300 * 1024);
                 let index = place.raft.propose(NOW_MS, command, &mut deeds);
                 place.proposed.extend(index);
@@ -281,7 +282,7 @@ impl State {
                     place.raft.on_entries(NOW_MS, from, entries, &mut deeds);
                     self.act(at, deeds);
                 }
-                // Logs are never trimmed here.
+                // The model never compacts logs.
                 Deed::Behind { .. } => {}
             }
         }
@@ -303,7 +304,7 @@ impl State {
         if self.left.votes_alone && message.is_of_leader() {
             return;
         }
-        // Counts that nobody needs would only make more states.
+        // Omit the counter when no batched read needs it, to keep the state space small.
         let is_needed = self.left.poller.is_some();
         let count = is_needed.then(|| self.places[from].terms.said());
         self.post(from, to, Letter::Raft(message, count.unwrap_or(0)));
@@ -333,7 +334,7 @@ impl State {
         }
     }
 
-    /// A member without items does as the shell would have it do.
+    /// Makes a new leader without full state transfer leadership, as the real runtime does.
     fn on_lead(&mut self, at: usize) {
         let place = Arc::make_mut(&mut self.places[at]);
         if !place.disk.whole && !sabotage::broken(Variant::UnfilledServes) {
@@ -354,7 +355,7 @@ impl State {
     }
 }
 
-/// Whether the message can change anything any more.
+/// Returns false if delivering the message can no longer change the receiver's state.
 fn does_matter(message: &Message, raft: &Raft) -> bool {
     let is_current = message.term == raft.vote.term;
     let is_later = message.term > raft.vote.term;
@@ -369,7 +370,8 @@ fn does_matter(message: &Message, raft: &Raft) -> bool {
     }
 }
 
-/// Makes states equal that differ only in time, and nobody trust in a leader because of it.
+/// Resets all timers, so that states differing only in time are equal and followers never withhold
+/// votes for a live leader.
 fn forget_time(mut raft: Raft) -> Raft {
     raft.now_ms = NOW_MS;
     raft.deadline_ms = None;

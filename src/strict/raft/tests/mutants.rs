@@ -1,17 +1,18 @@
-//! Broken variants of the machine that random runs must find. The model finds the others.
+//! Planted Raft bugs that the randomized tests must detect. The model checker covers the others.
 
 use super::runs::{Plan, Trouble, run};
 use crate::sabotage::{Variant, broken};
 use crate::tests::assert_found;
 
-/// The runs that are tried at most. Each variant is found within the first hundred or two.
+/// The maximum number of runs per bug. Each bug is usually detected within the first 200.
 const SEEDS: u64 = 3000;
 
-/// Asserts that such runs find a variant, for the right reason, with a seed that passes without it.
+/// Asserts that some seed detects the planted bug with the expected message, and passes without the
+/// bug.
 fn is_found(variant: Variant, troubles: &[Trouble], reason: &str) {
     let plan = Plan { nodes: 4, voters: 3, troubles: troubles.to_vec() };
     assert_found(variant, 0..SEEDS, |seed| {
-        // Without the variant, a failure for any reason counts.
+        // In the control run without the bug, any violation counts as a failure.
         run(seed, &plan, false).filter(|text| text.contains(reason) || !broken(variant))
     });
 }

@@ -1,11 +1,11 @@
-//! How long writes pause when a leader goes. Everything takes as long as on a busy node: messages a
-//! few milliseconds, and synced writes up to 30.
+//! Measures write unavailability during leader failover, with the latencies of a busy node: a few
+//! milliseconds per message, and up to 30 ms per fsync.
 
 use super::world::World;
 use crate::sabotage;
 
-/// Has something happen to the leader of a group that rests, or is used, and returns how long it
-/// takes at most until another member serves, in many groups.
+/// Injects a fault into the leader of an active or quiescent group. Returns the longest time until
+/// another member serves, over 200 seeds.
 fn longest_pause(is_used: bool, happen: impl Fn(&mut World, usize)) -> u64 {
     sabotage::clear();
     let pause = |seed| {
@@ -29,7 +29,7 @@ fn longest_pause(is_used: bool, happen: impl Fn(&mut World, usize)) -> u64 {
             let waited = world.now - begin;
             assert!(waited < 60_000, "seed {seed}: nobody leads after a minute");
             if waited == 1000 {
-                // A request had no answer.
+                // Simulate a request timeout, which wakes the group.
                 world.with((leader + 1) % 3, |raft, now, deeds| raft.wake(now, deeds));
             }
         }

@@ -1,4 +1,4 @@
-//! What must hold for every group, whatever happens to it.
+//! Raft safety invariants, checked by both the simulation and the model checker.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -6,13 +6,13 @@ use std::sync::Arc;
 use super::super::log;
 use crate::entry::{Command, Entry, Index, Member, Term};
 
-/// What happened in a group, as somebody sees it who sees all members.
+/// A global view of a group's history, against which the invariants are checked.
 #[derive(Clone, PartialEq, Eq, Hash, Debug, Default)]
 pub struct Promises {
     committed: Vec<Arc<Entry>>,
     leaders: BTreeMap<Term, Member>,
     answered: Index,
-    /// The first thing that went wrong.
+    /// The first invariant violation, if any.
     pub wrong: Option<String>,
 }
 
@@ -23,13 +23,13 @@ impl Promises {
         }
     }
 
-    /// Each term has one leader.
+    /// Checks that each term has at most one leader (Election Safety).
     pub fn on_leader(&mut self, term: Term, member: Member) {
         let leader = *self.leaders.entry(term).or_insert(member);
         self.check(leader == member, || format!("{leader:?} and {member:?} lead in term {term}"));
     }
 
-    /// Members apply the same entries.
+    /// Checks that all members apply the same entry at each index (State Machine Safety).
     pub fn on_applied(&mut self, member: Member, entry: &Arc<Entry>) {
         let place = entry.index as usize - 1;
         if place == self.committed.len() {
@@ -46,7 +46,7 @@ impl Promises {
         });
     }
 
-    /// Newcomers get a vote only when they have all items: these members do.
+    /// Checks that every newly promoted voter, except a witness, is among `full_replicas`.
     pub fn on_voters(&mut self, entry: &Entry, whole: &[Member]) {
         let is_first = entry.index as usize > self.committed.len();
         let Command::Members(members) = &entry.command else {
@@ -61,8 +61,8 @@ impl Promises {
         }
     }
 
-    /// How many bytes those committed entries after `applied` have that a log lacks. It may have
-    /// others in their places, which a leader of before did not bring to a majority.
+    /// Returns the size of the committed entries after `applied` that are missing from a log. The
+    /// log may hold uncommitted entries of an earlier leader at those indexes.
     pub fn lacking_bytes<'e>(
         &self,
         applied: Index,
@@ -77,29 +77,29 @@ impl Promises {
         missing.map(|entry| log::bytes(entry)).sum()
     }
 
-    /// A client heard that the write with this index is done.
+    /// Records that the write at this index was acknowledged to a client.
     pub fn on_answered(&mut self, index: Index) {
         self.answered = self.answered.max(index);
     }
 
-    /// A read that began when writes up to `answered` were answered sees them.
+    /// Checks that a read at `index` observes every write acknowledged before it began.
     pub fn on_read(&mut self, member: Member, index: Index, answered: Index) {
         self.check(index >= answered, || {
             format!("{member:?} reads {index} after {answered} was answered")
         });
     }
 
-    /// How many entries are committed.
+    /// Returns the highest index that any member has applied.
     pub fn committed(&self) -> Index {
         self.committed.len() as Index
     }
 
-    /// The last write that was answered.
+    /// Returns the index of the latest write acknowledged to a client.
     pub fn answered(&self) -> Index {
         self.answered
     }
 
-    /// How many terms had a leader.
+    /// Returns the number of terms that had a leader.
     pub fn leaders(&self) -> usize {
         self.leaders.len()
     }

@@ -1,4 +1,5 @@
-//! Random runs: faults of every kind, and then a time without any, in which all must come right.
+//! Randomized Raft tests: a period of injected faults, followed by a fault-free period in which the
+//! group must converge.
 
 use std::ops::Range;
 
@@ -7,35 +8,35 @@ use crate::entry::{Member, Members};
 use crate::sabotage;
 use crate::tests::seeded_tests;
 
-/// How long faults go on.
+/// The duration of the fault injection period.
 const TROUBLE_MS: u64 = 12_000;
 
-/// How long a group may take to come right after the last fault.
+/// The time that a group gets to converge after the last fault.
 const RECOVERY_MS: u64 = 10_000;
 
-/// What may happen to a group.
+/// A fault or disruptive event that the simulation can inject.
 #[derive(Clone, Copy, Debug)]
 pub enum Trouble {
     Crash,
-    /// A node does nothing for some seconds, and then goes on.
+    /// A node is paused for a few seconds, and then resumes.
     Freeze,
-    /// One node does not hear another one.
+    /// Messages between two nodes are dropped in one direction.
     Deaf,
-    /// Two nodes do not hear each other.
+    /// Messages between two nodes are dropped in both directions.
     Cut,
-    /// The network falls in two.
+    /// The network is partitioned into two sides.
     Split,
-    /// The network loses, repeats and reorders messages.
+    /// The network drops, duplicates and reorders messages.
     Losses,
     SlowDisk,
-    /// A node thinks that another one is down.
+    /// A node's failure detector wrongly suspects a peer.
     Suspicion,
     HandOver,
-    /// A node comes back without its disk.
+    /// A node restarts with an empty disk.
     Wipe,
-    /// A request had no answer.
+    /// A request timeout wakes the group.
     Wake,
-    /// Other nodes are to be the members.
+    /// The target membership changes to a random set of nodes.
     Change,
 }
 
@@ -90,7 +91,8 @@ fn happen(world: &mut World, wanted: &mut Vec<usize>, trouble: Trouble) {
     }
 }
 
-/// Clients and the shell do what they do all the time.
+/// Issues a few reads and writes on a random node, and repeats the membership request as the
+/// runtime does.
 fn work(world: &mut World, wanted: &[usize]) {
     let place = world.pick();
     for _ in 0..world.roll(4) {
@@ -100,7 +102,7 @@ fn work(world: &mut World, wanted: &[usize]) {
     want(world, place, wanted);
 }
 
-/// Has this member lead the group to the wanted nodes.
+/// Requests a membership change to `target_nodes` on one member.
 fn want(world: &mut World, place: usize, wanted: &[usize]) {
     let voters: Vec<Member> = wanted.iter().map(|node| world.nodes[*node].me).collect();
     world.with(place, |raft, now, deeds| {
@@ -108,7 +110,7 @@ fn want(world: &mut World, place: usize, wanted: &[usize]) {
     });
 }
 
-/// After the last fault, everybody has everything soon, and then nothing happens any more.
+/// Heals all faults, and checks that all members catch up and the group then quiesces.
 fn come_right(world: &mut World, wanted: &[usize]) {
     world.heal();
     let end = world.now + RECOVERY_MS;
@@ -138,17 +140,17 @@ fn come_right(world: &mut World, wanted: &[usize]) {
     world.promises.check(is_quiet, || "a group that has everything is not quiet".into());
 }
 
-/// What a run is about.
+/// The cluster size and the fault types of one randomized run.
 pub struct Plan {
     pub nodes: usize,
-    /// How many of the nodes are members at first.
+    /// The number of nodes that are initial voters.
     pub voters: usize,
     pub troubles: Vec<Trouble>,
 }
 
 impl Plan {
-    /// A plan of its own for each seed. Few kinds of trouble in one run lead to places that many
-    /// never reach.
+    /// Derives a plan from the seed. Each run uses only a few fault types, which reaches states
+    /// that a mix of all types does not (swarm testing).
     pub fn of(seed: u64) -> Self {
         let nodes = 1 + seed % 5;
         let mut dice = seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
@@ -164,7 +166,8 @@ impl Plan {
     }
 }
 
-/// One run; what went wrong in it, if anything. A loud one prints all that happens.
+/// Runs one simulation, and returns its first invariant violation, if any. A verbose run prints
+/// every event.
 pub fn run(seed: u64, plan: &Plan, is_loud: bool) -> Option<String> {
     let mut world = World::new(seed, plan.nodes, plan.voters);
     world.is_loud = is_loud;

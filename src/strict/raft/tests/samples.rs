@@ -24,7 +24,7 @@ fn bodies() -> Vec<Body> {
     ]
 }
 
-/// One message of each kind.
+/// Returns one Raft message of each kind.
 pub(crate) fn messages() -> Vec<Message> {
     let message = |body| Message { term: 2, body };
     bodies().into_iter().map(message).collect()

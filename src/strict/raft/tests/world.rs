@@ -1,4 +1,5 @@
-//! Nodes with disks, a network and clients, all driven by one row of dice.
+//! A deterministic simulation of one Raft group, with disks, a network and clients, driven by one
+//! seeded RNG.
 
 mod copies;
 
@@ -16,7 +17,7 @@ use crate::request::{Name, Verdict};
 
 static LARGE: [u8; 300 * 1024] = [0; 300 * 1024];
 
-/// A write that is like no other.
+/// Creates a write command of the given size, made unique by `number`.
 pub fn put(number: u64, size: usize) -> Command {
     let name = Name([0; 16]);
     let key = ItemKey::new(TableId(1), b"key", None);
@@ -33,30 +34,30 @@ pub fn put(number: u64, size: usize) -> Command {
     }))
 }
 
-/// A node, and its member of the group.
+/// A simulated node with its Raft member and disk.
 pub struct Node {
     pub me: Member,
     pub raft: Option<Raft>,
     pub disk: Disk,
-    /// How often it started. What was meant for an earlier run is lost.
+    /// Incremented on each restart, so that local events from before the restart are dropped.
     run: u64,
     pub is_up: bool,
-    /// It does nothing until then.
+    /// The node is paused until this time.
     pub frozen_until: u64,
-    /// How long its disk takes at most.
+    /// The maximum latency of a disk write.
     pub disk_ms: u64,
     disk_free_at: u64,
     tick_at: Option<u64>,
     applied: Index,
-    /// Its log began after this entry.
+    /// The index of the last installed snapshot.
     filled_to: Index,
-    /// What a leader said: whether it shall have the log alone.
+    /// Whether the leader has designated this member a witness, or `None` if unknown.
     keeps_log: Option<bool>,
-    /// How often it began to copy items.
+    /// The number of snapshot transfers that this node has started.
     copies: u64,
-    /// Proposals without an answer.
+    /// The log indexes of this member's pending proposals.
     proposed: BTreeSet<Index>,
-    /// Reads without an answer: the round, and what must be seen.
+    /// The pending reads: each ReadIndex round with the lowest index that the read must observe.
     reads: VecDeque<(u64, Index)>,
 }
 
@@ -73,40 +74,41 @@ pub enum Event {
     Tick,
     Suspect(NodeId),
     Back(NodeId),
-    /// The node gets the items of another one, unless it has this entry by now,
+    /// The node starts fetching a snapshot from `from`, unless its log has reached `required_entry`
+    /// by now.
     Fill {
         from: usize,
         unless: (Index, Term),
     },
-    /// and has all of them after this many such copies.
+    /// The node's snapshot transfer with this number completes.
     Filled {
         copies: u64,
     },
-    /// The node lets go of what it has, as it is no member any more.
+    /// The node deletes its replica after being removed from the group.
     Leave,
 }
 
-/// See the module's text.
+/// A discrete-event simulation of one Raft group.
 pub struct World {
     pub now: u64,
     dice: u64,
     events: BTreeMap<(u64, u64), (usize, u64, Event)>,
     count: u64,
     pub nodes: Vec<Node>,
-    /// Messages from the first to the second are lost.
+    /// The directed links, as sender and receiver, that drop all messages.
     pub cuts: BTreeSet<(usize, usize)>,
-    /// How many messages in a hundred are lost, and how many come twice.
+    /// The percentage of messages that are dropped, and also the percentage that are duplicated.
     pub losses: u64,
     pub promises: Promises,
     lives: u64,
     next_value: u64,
     pub messages: u64,
-    /// Whether everything that happens is printed.
+    /// True to print every event and action.
     pub is_loud: bool,
 }
 
 impl World {
-    /// A group that was just founded on the first `voters` of these nodes.
+    /// Creates a freshly bootstrapped group on the first `voters` of `nodes` nodes.
     pub fn new(seed: u64, nodes: usize, voters: usize) -> Self {
         let member =
             |place: usize| Member { node: NodeId(place as u64 + 1), life: place as u64 + 1 };
@@ -151,7 +153,7 @@ impl World {
         world
     }
 
-    /// A random number below this one.
+    /// Returns a random number below `bound`.
     pub fn roll(&mut self, below: u64) -> u64 {
         self.dice = self.dice.wrapping_mul(6_364_136_223_846_793_005);
         self.dice = self.dice.wrapping_add(1_442_695_040_888_963_407);
@@ -163,7 +165,7 @@ impl World {
         self.roll(count) as usize
     }
 
-    /// Every two nodes.
+    /// Returns all unordered pairs of nodes.
     pub fn pairs(&self) -> Vec<(usize, usize)> {
         let count = self.nodes.len();
         let pairs = (0..count).flat_map(|one| (0..one).map(move |other| (one, other)));
@@ -183,7 +185,7 @@ impl World {
         self.events.insert((self.now + after, self.count), (node, run, event));
     }
 
-    /// Makes the member of what its disk has.
+    /// Starts a node's Raft member from the state on its disk.
     fn start(&mut self, place: usize) {
         let dice = self.roll(u64::MAX);
         let now = self.now;
@@ -198,20 +200,21 @@ impl World {
         self.act(place, Vec::new());
     }
 
-    /// The node stops. Others notice soon that its connections break, or late that it is silent.
+    /// Crashes a node. Peers detect it either quickly, as with a broken connection, or slowly, as
+    /// with a timeout.
     pub fn crash(&mut self, place: usize) {
         self.stop(place);
         let late = if self.roll(4) == 0 { 3000 } else { 30 };
         self.tell_all(place, late, Event::Suspect);
     }
 
-    /// The node stops, and others notice at once.
+    /// Crashes a node so that its peers detect it quickly.
     pub fn kill(&mut self, place: usize) {
         self.stop(place);
         self.tell_all(place, 30, Event::Suspect);
     }
 
-    /// The node loses power, and nobody is told.
+    /// Cuts a node's power without notifying its peers.
     fn stop(&mut self, place: usize) {
         let waiting = self.nodes[place].disk.waiting.len() as u64;
         let done = self.roll(waiting + 1) as usize;
@@ -226,7 +229,7 @@ impl World {
         node.reads.clear();
     }
 
-    /// All others hear this about a node.
+    /// Delivers a failure detector event about `subject` to all other nodes, after random delays.
     pub fn tell_all(&mut self, about: usize, within: u64, event: fn(NodeId) -> Event) {
         for other in 0..self.nodes.len() {
             if other != about {
@@ -237,7 +240,7 @@ impl World {
         }
     }
 
-    /// Two nodes do not hear each other any more, and notice.
+    /// Drops all messages between two nodes, which then suspect each other.
     pub fn cut(&mut self, one: usize, other: usize) {
         self.cuts.insert((one, other));
         self.cuts.insert((other, one));
@@ -247,7 +250,7 @@ impl World {
         self.plan(after, other, Event::Suspect(ids[0]));
     }
 
-    /// One node thinks for some time that another one is down.
+    /// Makes one node wrongly suspect `subject` for a random duration.
     pub fn suspect(&mut self, place: usize, about: usize) {
         let id = self.nodes[about].me.node;
         let until = self.roll(3000);
@@ -255,7 +258,7 @@ impl World {
         self.plan(until, place, Event::Back(id));
     }
 
-    /// The node runs again.
+    /// Restarts a node if it is down.
     pub fn restart(&mut self, place: usize) {
         if self.nodes[place].is_up {
             return;
@@ -268,7 +271,7 @@ impl World {
         self.tell_all(place, 500, Event::Back);
     }
 
-    /// The network is whole again.
+    /// Restores all failed links.
     pub fn mend(&mut self) {
         for (from, to) in std::mem::take(&mut self.cuts) {
             let id = self.nodes[from].me.node;
@@ -277,7 +280,7 @@ impl World {
         }
     }
 
-    /// Everything works again.
+    /// Clears all faults and restarts all crashed nodes.
     pub fn heal(&mut self) {
         self.mend();
         self.losses = 0;
@@ -289,7 +292,7 @@ impl World {
         }
     }
 
-    /// The node comes back without its disk, unless too much would be lost with it.
+    /// Restarts a node with an empty disk, unless that could destroy a majority of the replicas.
     pub fn wipe(&mut self, place: usize) {
         let whole = self.nodes.iter().filter(|node| node.disk.whole);
         let alive: Vec<Member> = whole.map(|node| node.me).collect();
@@ -301,7 +304,7 @@ impl World {
         let is_safe = self.nodes.iter().all(|node| {
             let newest = node.raft.iter().map(Raft::members);
             newest.chain([&node.disk.members]).all(|members| {
-                // Learners may get a vote at any moment.
+                // A learner may be promoted to voter at any moment.
                 !members.learners.contains(&gone)
                     && survives(&members.voters)
                     && survives(&members.outgoing)
@@ -327,7 +330,7 @@ impl World {
         self.restart(place);
     }
 
-    /// Lets time pass.
+    /// Processes events until time `end`, or until an invariant is violated.
     pub fn run_until(&mut self, end: u64) {
         while self.promises.wrong.is_none() {
             let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) else {
@@ -371,7 +374,7 @@ impl World {
                 if let Some(number) = node.disk.write() {
                     raft.on_saved(now, number, &mut deeds);
                 }
-                // It may have begun another copy since.
+                // The node may have started another snapshot transfer in the meantime.
                 let mut waiting = node.disk.waiting.iter();
                 let begins_anew = waiting.any(|write| write.whole == Some(false));
                 if node.disk.whole && !was_whole && !begins_anew {
@@ -388,7 +391,7 @@ impl World {
             }
             Event::Suspect(id) => {
                 raft.suspect(now, id, &mut deeds);
-                // Who finds a node that runs silent finds out in the end that it is not.
+                // The failure detector eventually clears a false suspicion.
                 if self.nodes[(id.0 - 1) as usize].is_up {
                     self.plan(1000, place, Event::Back(id));
                 }
@@ -399,10 +402,10 @@ impl World {
         self.act(place, deeds);
     }
 
-    /// A client writes something here, if this member serves.
+    /// Proposes a client write on a node. Returns false if the node does not accept it.
     pub fn propose(&mut self, place: usize) -> bool {
         self.next_value += 1;
-        // Some values are so large that each travels alone, and few of them fit into memory.
+        // Some values are large enough to need their own message and to overflow the log cache.
         let size = if self.roll(4) == 0 { 200 * 1024 } else { 0 };
         let command = put(self.next_value, size);
         let now = self.now;
@@ -416,7 +419,7 @@ impl World {
         index.is_some()
     }
 
-    /// A client reads here, if this member serves.
+    /// Starts a ReadIndex read on a node, if it can serve.
     pub fn read(&mut self, place: usize) {
         let now = self.now;
         let answered = self.promises.answered();
@@ -430,7 +433,8 @@ impl World {
         self.act(place, deeds);
     }
 
-    /// Has a member do something.
+    /// Runs `callback` on a node's Raft member and executes the resulting actions, unless the node
+    /// is down or paused.
     pub fn with(&mut self, place: usize, act: impl FnOnce(&mut Raft, u64, &mut Vec<Deed>)) {
         let now = self.now;
         let node = &mut self.nodes[place];
@@ -441,7 +445,7 @@ impl World {
         }
     }
 
-    /// Does what a member asks for.
+    /// Executes a member's Raft actions against the simulated disk and network.
     fn act(&mut self, place: usize, deeds: Vec<Deed>) {
         for deed in deeds {
             self.tell(place, &deed);
@@ -500,7 +504,7 @@ impl World {
         if is_lost || self.cuts.contains(&(place, target)) {
             return;
         }
-        // Mostly messages keep their order.
+        // Messages are reordered only while the network is lossy.
         let spread = if self.losses > 0 { 20 } else { 1 };
         let after = 1 + self.roll(spread);
         if self.roll(100) < self.losses {
@@ -534,7 +538,7 @@ impl World {
         }
     }
 
-    /// What must hold after every step.
+    /// Checks Election Safety after a step, and schedules the member's next tick or its removal.
     fn on_state(&mut self, place: usize) {
         let node = &self.nodes[place];
         let Some(raft) = &node.raft else { return };
@@ -553,13 +557,13 @@ impl World {
         }
     }
 
-    /// Whether nothing will happen by itself any more.
+    /// Returns true if all members are quiescent.
     pub fn is_quiet(&self) -> bool {
         let rafts = self.nodes.iter().filter_map(|node| node.raft.as_ref());
         rafts.into_iter().all(Raft::is_quiet)
     }
 
-    /// How far each node has applied the log.
+    /// Returns the applied index of a node.
     pub fn applied(&self, place: usize) -> Index {
         self.nodes[place].applied
     }

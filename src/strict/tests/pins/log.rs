@@ -76,7 +76,7 @@ fn commands() -> Vec<Command> {
     ]
 }
 
-/// One entry for each command, at indexes from 11 in term 2.
+/// Returns one log entry for each command, at consecutive indexes from 11 in term 2.
 pub(crate) fn entries() -> Vec<Entry> {
     let entry = |(index, command)| Entry { term: 2, index, command };
     (11..).zip(commands()).map(entry).collect()

@@ -1,4 +1,5 @@
-//! How a coordinator gets its claims, has the home item's leader decide, and gives the claims back.
+//! The coordinator's commit protocol: acquire write intents, write the transaction record, and
+//! resolve the intents.
 
 use std::collections::BTreeSet;
 
@@ -9,16 +10,17 @@ use super::super::super::sabotage::{Variant, broken};
 use super::super::{Decision, Step};
 use super::{About, Claimed, Coordinator, Deed, Means, Phase, Wish};
 
-/// How long a coordinator sees to the end of its transaction after its client was told, in
-/// milliseconds. Others do it afterwards.
+/// How long a coordinator tries to clean up after responding to the client, in milliseconds. The
+/// group leaders take over afterwards.
 const AFTERWARDS_MS: u64 = 10_000;
-/// The longest pause before the second try, in milliseconds. It doubles with each try, up to
-/// `MAX_DOUBLED` times.
+/// The maximum backoff before the second attempt, in milliseconds. Doubles with each attempt, up to
+/// `MAX_BACKOFF_DOUBLINGS` times.
 const PAUSE_MS: u64 = 8;
 const MAX_DOUBLED: u32 = 5;
 
 impl Coordinator {
-    /// Begins a try.
+    /// Starts an attempt. The first attempt requests all intents in parallel, and later ones
+    /// request them sequentially.
     pub(super) fn claim(&mut self, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
         self.phase = Phase::Claiming;
         self.sign_ms = means.now_ms;
@@ -31,13 +33,13 @@ impl Coordinator {
         let part = &self.parts[place];
         let step = Step::Claim { of: self.of, ask: part.ask.clone(), waits: self.round > 0 };
         let item = (part.partition, part.key.clone());
-        // The rest is for what has to be decided then.
+        // Reserve a fifth of the remaining time for writing the transaction record.
         let timeout_ms = self.left_ms(means) * 4 / 5;
         let name = self.of.claim(place);
         self.ask(About::Claim(place), item, (step, name), timeout_ms, deeds);
     }
 
-    /// Asks for the next claim, in the order of the keys. False if all are asked for.
+    /// Requests the next write intent in key order. Returns false if all have been requested.
     fn claim_next(&mut self, means: &Means<'_>, deeds: &mut Vec<Deed>) -> bool {
         let open = (0..self.parts.len()).filter(|place| self.claims[*place] == Claimed::NotAsked);
         let Some(next) = open.min_by_key(|place| &self.parts[*place].key) else {
@@ -58,7 +60,8 @@ impl Coordinator {
             return;
         }
         self.claims[place] = match response {
-            // Who repeats the question is not shown the item.
+            // A deduplicated response omits the item, so a read-only transaction has to start
+            // another attempt.
             Response::Written { verdict: Verdict::Done { version }, present: None }
                 if self.is_picture && version > Version(0) =>
             {
@@ -75,7 +78,7 @@ impl Coordinator {
                 | Refusal::NotReady(_)
                 | Refusal::Overloaded,
             ) => {
-                // That is not about the item.
+                // These rejections apply to the whole transaction, not to one item.
                 let may_come = matches!(
                     response,
                     Response::Refused(Refusal::NotReady(_) | Refusal::Overloaded)
@@ -103,14 +106,16 @@ impl Coordinator {
         }
     }
 
-    /// Has the home item's leader decide, unless nobody can know of this try.
+    /// Writes the transaction record, unless a rejected attempt has left no intents and needs no
+    /// record.
     pub(super) fn decide(&mut self, wish: Wish, means: &mut Means<'_>, deeds: &mut Vec<Deed>) {
-        // What is refused for want of a majority or the like may succeed when it is sent again.
+        // A transient rejection, such as a lost quorum, is not recorded, because a retry may
+        // succeed.
         let is_passing = |claim: &Claimed| matches!(claim, Claimed::Refused(why) if !matches!(why, Response::Written { .. }));
         let is_final = !self.claims.iter().any(is_passing);
         let is_kept = self.is_named && self.is_repeated && is_final;
         if wish == Wish::Refuse && self.is_repeated && !is_final {
-            // An earlier attempt may come through.
+            // An earlier client attempt may still commit.
             self.answer(self.unknown(), deeds);
         }
         let is_free = |claim: &Claimed| matches!(claim, Claimed::NotAsked | Claimed::Busy);
@@ -150,7 +155,8 @@ impl Coordinator {
         self.ask(About::Decision, home, (step, name), timeout_ms, deeds);
     }
 
-    /// The home item's leader has decided as this coordinator wanted, or says what was decided before.
+    /// Handles the response to writing the transaction record: success, an earlier decision, or a
+    /// failure.
     pub(super) fn on_decision(
         &mut self,
         wish: Wish,
@@ -169,7 +175,7 @@ impl Coordinator {
                 self.settle(false, false, means, deeds);
             }
             (Response::Written { .. }, Wish::TryAgain) => self.settle(false, true, means, deeds),
-            // Others end what is left of it.
+            // The group leaders clean up any remaining intents.
             (Response::Refused(refusal), Wish::Commit) => {
                 self.end_with(Response::Refused(refusal), deeds);
             }
@@ -179,7 +185,7 @@ impl Coordinator {
         }
     }
 
-    /// This is what the home item says.
+    /// Adopts the decision in an existing transaction record.
     pub(super) fn on_decided(
         &mut self,
         decision: Decision,
@@ -206,7 +212,7 @@ impl Coordinator {
         self.settle(committed, goes_on && !committed, means, deeds);
     }
 
-    /// Ends all claims that there may be.
+    /// Resolves every write intent that this attempt may have written.
     pub(super) fn settle(
         &mut self,
         committed: bool,
@@ -216,7 +222,8 @@ impl Coordinator {
     ) {
         let may_be_claimed = |place: &usize| {
             let claim = self.claims.get(*place);
-            // Without claims of its own, it knows of those of others.
+            // After a commit, resolve all items, since another coordinator may have written their
+            // intents.
             let is_free = |claim: &Claimed| matches!(claim, Claimed::NotAsked | Claimed::Busy);
             committed || claim.is_some_and(|claim| !is_free(claim))
         };
@@ -225,7 +232,8 @@ impl Coordinator {
             let part = &self.parts[*place];
             let step = Step::Settle { of: self.of, committed };
             let item = (part.partition, part.key.clone());
-            // Such names begin with the time, so that stores append them.
+            // Generated request ids start with a timestamp, so that stores insert them in append
+            // order.
             let name = u128::from(means.time_us) << 64 | u128::from((means.dice)());
             let step = (step, Name(name.to_be_bytes()));
             self.ask(About::Settle(*place), item, step, AFTERWARDS_MS, deeds);
@@ -255,7 +263,7 @@ impl Coordinator {
         }
     }
 
-    /// What the client is told of each item.
+    /// Returns the per-item responses for the client.
     pub(super) fn answers(&self) -> Vec<Option<Response>> {
         let answers = self.claims.iter().map(|claim| match claim {
             Claimed::Got(Response::Written { present, .. }) if self.is_picture => {
@@ -273,7 +281,8 @@ impl Coordinator {
         Response::Transacted { is_done: true, answers: self.answers() }
     }
 
-    /// What stood in the way. A picture is not shown in part.
+    /// Builds the response that reports why the transaction aborted. A read-only transaction
+    /// returns no partial results.
     pub(super) fn refused(&self) -> Response {
         if self.is_picture {
             let mut claims = self.claims.iter();
@@ -298,18 +307,19 @@ impl Coordinator {
         Response::Transacted { is_done: false, answers }
     }
 
-    /// Nobody knows what became of it.
+    /// Returns the response for a transaction that may or may not have committed.
     pub(super) fn unknown(&self) -> Response {
         Response::Refused(Refusal::QuorumUnmet { may_be_done: true })
     }
 }
 
-/// An item's leader did not answer in time.
+/// Returns the rejection for an item whose leader did not respond in time.
 pub(super) fn unreached() -> Response {
     Response::Refused(Refusal::QuorumUnmet { may_be_done: false })
 }
 
-/// Answers as they are remembered: whole if they are short, else without the items' values.
+/// Trims responses for storage in the transaction record: removes returned items, and also
+/// operation results if their total size is too large.
 fn short(mut answers: Vec<Option<Response>>) -> Vec<Option<Response>> {
     let value_bytes = |answer: &Option<Response>| match answer {
         Some(Response::Written { verdict: Verdict::Operated { value, .. }, .. }) => value.len(),

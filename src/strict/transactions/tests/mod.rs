@@ -1,5 +1,5 @@
-//! Tests of transactions without groups: each item and each home item has one place, as a group
-//! gives it. `groups/tests/transactions.rs` has whole nodes.
+//! Tests of the transaction protocol without Raft: each item and transaction record is a single
+//! linearizable row. The tests of the `groups` module cover whole nodes.
 
 mod model;
 mod world;

@@ -1,9 +1,9 @@
-//! A model checker that tries every order of the steps of a few transactions.
+//! Model checks transactions by exploring all interleavings of their steps.
 //!
-//! Each state has the real coordinators, the rows of items and home items as the real judge leaves
-//! them, and the requests under way. Requests come in any order, some twice; coordinators end
-//! anywhere; strangers clear claims; time passes after which groups forget. What the rows say must be
-//! what the committed transactions and single writes say, in every state.
+//! A model state holds the production coordinators, the rows produced by the production evaluation
+//! code, and the in-flight requests. Requests are reordered and duplicated, coordinators crash at
+//! any point, blocked writers abort transactions, and deduplication records expire. In every state,
+//! the visible values must equal the result of the committed transactions and single writes.
 
 use stateright::{Checker, Model, Property};
 
@@ -12,7 +12,7 @@ use super::super::coordinator::Coordinator;
 use super::world::{Action, BOUNDS, Bounds, ITEMS, Plan, State};
 use crate::sabotage::{self, Variant};
 
-/// The machine as it is, or with something broken.
+/// The `stateright` model of the transaction protocol, optionally with a planted bug.
 struct Machine {
     bounds: Bounds,
     broken: Option<Variant>,
@@ -79,7 +79,8 @@ impl Model for Machine {
     }
 }
 
-/// Visits all states, and returns what is wrong in the nearest one where something is.
+/// Explores all states breadth-first, and returns the first invariant violation, or `None` if there
+/// is none.
 fn search(bounds: Bounds, broken: Option<Variant>) -> Option<String> {
     let checker = Machine { bounds, broken }.checker().spawn_bfs().join();
     let (states, depth) = (checker.unique_state_count(), checker.max_depth());
@@ -89,7 +90,7 @@ fn search(bounds: Bounds, broken: Option<Variant>) -> Option<String> {
     wrong
 }
 
-/// Within these bounds the machine is right, and each of these variants is found.
+/// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
 fn check(bounds: Bounds, variants: &[Variant]) {
     assert_eq!(search(bounds, None), None);
     for variant in variants {
@@ -140,7 +141,7 @@ fn two_coordinators_of_one_transaction_agree() {
         ..BOUNDS
     };
     check(bounds, &[Variant::AbortUnwritten]);
-    // The first one needs no claims.
+    // The first transaction has one item, so it commits without write intents.
     let bounds = Bounds {
         plans: &[(3, Plan::First("a")), (3, Plan::First("a")), (4, Plan::Both("b"))],
         writes: 1,

@@ -1,5 +1,5 @@
-//! What the model of transactions is made of: the rows of items and home items, the coordinators, the
-//! requests under way, and what must be so.
+//! The state, transitions and invariants of the transaction model: rows, coordinators and in-flight
+//! requests.
 
 use std::collections::BTreeMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -18,39 +18,42 @@ use crate::request::{
 };
 use crate::sabotage::{self, Variant};
 
-/// When everything begins, in microseconds, and when all answers to it are forgotten.
+/// The time at which all transactions start, and a time by which their deduplication records have
+/// expired, in microseconds.
 const BEGUN_US: u64 = 1_000_000_000_000;
 const LATER_US: u64 = 2 * BEGUN_US;
 pub const ITEMS: usize = 2;
 
-/// What a coordinator brings about.
+/// The transaction that a coordinator runs in the model.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Plan {
-    /// Writes both items.
+    /// Writes this value to both items.
     Both(&'static str),
-    /// Writes the first one.
+    /// Writes this value to the first item.
     First(&'static str),
-    /// Writes the second item if the first one is as it was at first.
+    /// Writes the second item, on the condition that the first still has its initial version.
     Second(&'static str),
-    /// Reads both.
+    /// Reads both items in a read-only transaction.
     Picture,
 }
 
-/// How much may happen.
+/// Limits on the events that the model checker explores.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Bounds {
-    /// The transactions, each with its name: two coordinators may be at the same one.
+    /// The transactions with their ids. A repeated id models a client retry with a second
+    /// coordinator.
     pub plans: &'static [(u8, Plan)],
-    /// How many requests come twice, coordinators end, claims are met by strangers, single writes
-    /// there are, and pauses of coordinators.
+    /// The maximum number of duplicated requests. The next four fields limit other events in the
+    /// same way.
     pub copies: u8,
     pub ends: u8,
     pub strangers: u8,
     pub writes: u8,
     pub pauses: u8,
-    /// Whether somebody reads the first item slowly.
+    /// True if a reader fetches the first item's row and queries the transaction record in a later
+    /// step.
     pub reads: bool,
-    /// Whether time passes after which groups forget.
+    /// True if the clock may advance far enough for deduplication records to expire.
     pub forgets: bool,
 }
 
@@ -71,7 +74,7 @@ struct Row {
     answers: BTreeMap<Name, Kept>,
 }
 
-/// An answer that is remembered.
+/// A deduplication record that is hashed by its outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
 struct Kept(Answer);
 
@@ -81,13 +84,13 @@ impl Hash for Kept {
     }
 }
 
-/// The values of all items at a moment.
+/// The values of all items at one point in time.
 type Values = Vec<Option<Bytes>>;
 
-/// A request under way, with its hash, by which they are sorted, and the coordinator that waits.
+/// An in-flight request, with its hash as sort key and the coordinator that awaits the response.
 type Flying = (u64, Option<(usize, Question)>, Arc<Request>);
 
-/// The item that a slow reader found, and the values that it has had since then.
+/// The row that a slow reader fetched, and every value that the item has had since.
 type Slow = (Option<Item>, Vec<Option<Bytes>>);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug)]
@@ -99,9 +102,9 @@ pub struct State {
     now_ms: u64,
     pub coordinators: Vec<Option<Coordinator>>,
     pub flying: Vec<Flying>,
-    /// What the items are, by all that was committed.
+    /// The item values implied by all commits so far.
     truth: Values,
-    /// The same at all moments since the beginning, for pictures.
+    /// Every past state of `expected_values`. A read-only transaction must return one of them.
     moments: Vec<Values>,
     pub slow: Option<Slow>,
     committed: Vec<u8>,
@@ -112,7 +115,7 @@ pub struct State {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Action {
     Deliver(usize),
-    /// The network has another copy, which comes later.
+    /// Delivers a request, and leaves a duplicate in the network.
     DeliverOne(usize),
     End(usize),
     Clear(usize),
@@ -251,7 +254,8 @@ impl State {
         }
     }
 
-    /// Has the leader of an item carry out a request; none if that has to wait.
+    /// Evaluates and applies a request as the item's leader would. Returns `None` if the request
+    /// has to wait.
     fn carry_out(&mut self, request: &Request, is_over: bool) -> Option<Response> {
         let row = self.rows.entry(request.key.clone()).or_default();
         let kept = row.answers.get(&request.attempt.name);
@@ -293,13 +297,14 @@ impl State {
         row.answers.insert(write.answer.name, kept);
     }
 
-    /// What the home item of a transaction says.
+    /// Returns the transaction's record, or `None` if it is undecided.
     fn decision(&self, of: &Try) -> Option<Decision> {
         let home = self.rows.get(&of.home_key())?.item.as_ref()?;
         postcard::from_bytes(&home.value).ok()
     }
 
-    /// What a reader sees who was shown this row, and then asks the home item.
+    /// Returns the value that a reader sees for this row, consulting the transaction record if it
+    /// is a write intent.
     fn seen(&self, row: Option<&Item>) -> Option<Bytes> {
         let item = match row.and_then(Claim::of) {
             None => row.cloned(),
@@ -315,7 +320,7 @@ impl State {
         self.rows[&key(item)].item.as_ref()
     }
 
-    /// Somebody's request arrives.
+    /// Delivers the in-flight request at `position`, and passes the response to its coordinator.
     fn deliver(&mut self, place: usize, stays: bool) {
         let (_, who, request) = self.flying[place].clone();
         let step = match &request.ask {
@@ -363,7 +368,7 @@ impl State {
         self.tell_answer(who, response);
     }
 
-    /// Does what one group's leader does without claims.
+    /// Executes a single-group transaction, which needs no write intents.
     fn do_together(&mut self, request: &Request, transaction: &Transaction) -> Response {
         let of = Try::of(request);
         if self.decision(&of).is_some() {
@@ -406,11 +411,13 @@ impl State {
         }
     }
 
-    /// A transaction happens at this moment.
+    /// Updates the expected values at a transaction's commit point, and checks that it was allowed
+    /// to commit.
     fn commit(&mut self, of: &Try) {
         let name = of.digest as u8;
         if self.committed.contains(&name) {
-            // Two coordinators did it in two ways, and the second one found all done.
+            // A second coordinator took the other commit path, and all its writes were
+            // deduplicated.
             return;
         }
         let plans = self.left.plans.iter();
@@ -473,7 +480,8 @@ impl State {
         self.look();
     }
 
-    /// A stranger meets a claim, and has it end.
+    /// Models a blocked writer that aborts the transaction if it is undecided, and then resolves
+    /// the item's intent.
     fn clear(&mut self, item: usize) {
         let Some(claim) = self.row(item).and_then(Claim::of) else {
             return;
@@ -482,7 +490,7 @@ impl State {
         let (of, who) = (claim.of, Who::Stranger);
         let mut ask = request(item, Ask::Step(Box::new(Step::Ask { of, who })));
         ask.key = of.home_key();
-        // Somebody may just have been heard of.
+        // Model a recent coordinator heartbeat, which leaves the transaction undecided.
         let response = match sabotage::broken(Variant::ClaimDroppedUndecided) {
             true => Some(Response::Decided(None)),
             false => self.carry_out(&ask, false),
@@ -493,8 +501,8 @@ impl State {
         }
     }
 
-    /// So much time passes that nothing is under way any more, but for what a sleeping coordinator
-    /// has yet to send; groups forget their answers, and home items may go.
+    /// Advances time past the retention periods: expires deduplication records and eligible
+    /// transaction records, and drops all in-flight requests except those of paused coordinators.
     fn forget(&mut self) {
         self.left.forgets = false;
         self.flying.retain(|(_, who, _)| who.is_some());
@@ -511,7 +519,7 @@ impl State {
         }
     }
 
-    /// What the rows say is what has happened.
+    /// Checks that the visible values match the committed history, and records the current values.
     fn look(&mut self) {
         for item in 0..ITEMS {
             let seen = self.seen(self.row(item));
@@ -534,13 +542,13 @@ fn means(now_ms: u64, dice: &mut dyn FnMut() -> u64) -> Means<'_> {
     Means { now_ms, time_us: BEGUN_US, dice }
 }
 
-/// A request that is no coordinator's.
+/// Builds a request that does not come from a coordinator.
 fn request(item: usize, ask: Ask) -> Request {
     Request {
         partition: Partition(item as u32),
         key: key(item),
         attempt: Attempt {
-            // Only single writes are known by their names.
+            // Only single writes need a distinct request id.
             name: Name([u8::from(matches!(ask, Ask::Put { .. })); 16]),
             digest: 0,
             sent_us: LATER_US,

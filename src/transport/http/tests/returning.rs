@@ -1,4 +1,4 @@
-//! A peer that comes back is answered at once.
+//! Tests that a restarted peer gets responses without waiting for the reconnect backoff.
 
 use super::*;
 
@@ -10,8 +10,9 @@ fn an_answer_reaches_a_peer_that_has_just_come_back() {
     for _ in 0..10 {
         world.start("b");
         world.stop("b");
-        // Once a message comes back, A backs off from B's address. (One that was
-        // written to a connection that had just died is lost, and said to be.)
+        // Send until a message is reported as undelivered, which means that A is backing off. A
+        // message written to a connection that has just failed is lost and reported as a disconnect
+        // instead.
         loop {
             world.send("a", "b", probe(1));
             let inputs = world.take_when("a", &|inputs| !inputs.is_empty());

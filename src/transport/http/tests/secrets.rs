@@ -1,10 +1,10 @@
-//! Tests what peers have to prove.
+//! Tests of peer authentication with the cluster secret.
 
 use super::*;
 use crate::protocol::access::Mode;
 use crate::secret::{Secrets, Shared};
 
-/// A node's closure: its mode, and the secrets that it holds.
+/// Builds an authenticator with one secret for each byte of `secrets`.
 fn closure(mode: Mode, secrets: &[u8]) -> Closure {
     let lines: Vec<String> = secrets.iter().map(|byte| Secrets::one([*byte; 32]).line()).collect();
     let file = tempfile::NamedTempFile::new().expect("a file");
@@ -19,7 +19,7 @@ fn peers_that_hold_a_secret_in_common_talk() {
     for (one, other, talk, unproven) in [
         ((Off, &[][..]), (Off, &[][..]), true, false),
         ((Enforce, &[1]), (Enforce, &[1]), true, false),
-        // Between two rounds of an exchange of secrets.
+        // Intermediate states of a secret rotation.
         ((Enforce, &[1, 2]), (Enforce, &[1]), true, false),
         ((Enforce, &[2, 1]), (Enforce, &[1, 2]), true, false),
         ((Enforce, &[2, 1]), (Enforce, &[2]), true, false),
@@ -74,7 +74,7 @@ fn who_holds_only_a_deleted_secret_is_not_heard_any_more() {
     assert!(world.take_when("a", &|_| true).is_empty());
 }
 
-/// A proof is good for one connection, and for the side that made it.
+/// An authentication proof is valid only for the connection and role for which it was computed.
 #[test]
 fn a_proof_is_good_once() {
     let mut world = OnSockets::default();
@@ -92,7 +92,7 @@ fn a_proof_is_good_once() {
         let mut found = lines.filter_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
         found.next().expect(name).to_owned()
     };
-    // The node's own proof, sent back to it.
+    // Reflecting the node's own proof back to it fails.
     let reflected = of("kinfold-proof");
     let second = |proof: &str| {
         let proof = format!("\r\nKinfold-Proof: {proof}\r\n\r\n");
@@ -102,7 +102,7 @@ fn a_proof_is_good_once() {
     stream.write_all(reflection.as_bytes()).expect("it reads");
     let answer = read_answer(&mut stream);
     assert!(answer.contains("other_secret"), "{answer}");
-    // The right proof, on a connection that was asked for none.
+    // Replaying a valid proof on a connection that was not challenged fails.
     let theirs = data_encoding::HEXLOWER.decode(of("kinfold-nonce").as_bytes());
     let parts: [&[u8]; 10] = [
         b"kinfold peer",
@@ -119,7 +119,7 @@ fn a_proof_is_good_once() {
     let proof = data_encoding::HEXLOWER.encode(&secrets.prove(&parts)[0]);
     let answer = ask(&world, "b", &second(&proof));
     assert!(answer.contains("other_secret"), "{answer}");
-    // The right proof, on the connection that was asked for it.
+    // A valid proof on the challenged connection succeeds.
     let mut stream = connect_raw(&world, "b", &first);
     let asked = read_answer(&mut stream);
     let nonce = asked.lines().find_map(|line| line.strip_prefix("kinfold-nonce: "));

@@ -1,5 +1,4 @@
-//! Peers of other releases: the version that they agree on, and messages that one of them does not
-//! know.
+//! Tests of mixed releases: wire version negotiation and unknown message types.
 
 use super::*;
 
@@ -9,7 +8,7 @@ fn versions_are_agreed_on_or_refused() {
     world.start_with("old", FIRST);
     world.start("both");
     world.start("new");
-    // Its cluster uses a feature of the newest version.
+    // Simulate a cluster that requires the newest wire version.
     let oldest = &world.nodes["new"].transport.shared.identity.oldest;
     oldest.store(NEWEST, Ordering::Relaxed);
     world.expect_refused("old", "new");
@@ -49,7 +48,7 @@ fn a_message_of_a_newer_release_is_answered_and_costs_nothing_else() {
     let offer = offer("raw", "none", &versions).replace("127.0.0.1:1", &address);
     let mut stream = connect_raw(&world, "b", &offer);
     read_answer(&mut stream);
-    // Variant 99, id 7, and bytes that this release cannot read.
+    // An unknown message: variant 99, message id 7, then an opaque payload.
     let payload = [99, 7, 1, 2, 3];
     let mut bytes = BytesMut::from(&[0, 0, 0, 5][..]);
     bytes.extend_from_slice(&crc32c::crc32c(&payload).to_be_bytes());

@@ -1,14 +1,14 @@
-//! The events in a network of memberships: ticks, messages, and writes of slow disks.
+//! Event handling of the simulated cluster: ticks, message delivery and disk writes.
 
 use serde::{Deserialize, Serialize};
 
 use super::*;
 
-/// The messages of the network.
+/// A message on the simulated network.
 #[derive(Serialize, Deserialize)]
 enum Message {
     Gossip(GossipMessage),
-    /// Asks for a sign of life.
+    /// A liveness probe from the failure detector.
     Probe,
     ProbeAnswer,
 }
@@ -22,7 +22,7 @@ impl Network {
             return;
         };
         let out = node.tick(now_ms, now_us, &mut self.dice);
-        // This sends probes, as the machine around the membership does.
+        // Send the failure detector's probes, as the protocol state machine would.
         let due = node.detector_mut().due_probes(now_ms).into_iter();
         let probes: Vec<(NodeId, Address)> = due
             .map(|to| (to, node.address(to).expect("only members are probed").clone()))
@@ -34,7 +34,8 @@ impl Network {
         self.move_data(name);
     }
 
-    /// Reacts to a change of layout as the machine around the membership does.
+    /// Simulates the data transfers and decommissioning that the protocol state machine performs
+    /// after a layout change.
     pub(super) fn move_data(&mut self, name: &str) {
         let transfer_ms = self.transfer_ms;
         let host = self.hosts.get_mut(name).expect("listed");

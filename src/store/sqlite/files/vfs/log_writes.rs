@@ -1,24 +1,24 @@
-//! Joins the writes to a log, and lets them go into space that the file already has.
+//! VFS shim that coalesces WAL writes and preallocates WAL space.
 //!
-//! In this layer the frames of a log wait in memory until the last frame of their commit is whole:
-//! this takes one system call for a commit, where SQLite makes two for each page (the frame's
-//! header, then the page). And when a log has to grow, the layer lengthens it by zeros for many
-//! commits before it is synced: syncing a file that has grown costs two to three times as much
-//! processor time as syncing one that has not, since the file system has to write its own journal,
-//! too.
+//! Frames are buffered until the commit frame is complete, so a commit takes one system call
+//! instead of two per page (frame header, then page). When the WAL must grow, it is extended with
+//! enough zeros for many commits: an fsync of a file that has grown costs two to three times the
+//! CPU time, because the file system also writes its journal.
 //!
-//! Promises: the write that ends a commit returns when all waiting frames were handed to the
-//! system, or with the error. Only then does SQLite sync the log and show the commit to other
-//! connections, so that none of them is shown a frame that is missing in the file. Everything else
-//! that is done with a log (reading, syncing, cutting, asking for its length, closing, a write
-//! elsewhere) happens after the waiting frames were written. The bytes and their order are those of
-//! SQLite. The zeros come after the end of all that was ever written to the log, at most as many as
-//! that, and [`MOST_ROOM_BYTES`]. To SQLite they end a log as the end of its file does. No more
-//! than [`MOST_BYTES`] wait. A log with frames of another size than [`PAGE_BYTES`] is left alone.
+//! Guarantees:
+//! - The last write of a commit flushes the buffer or returns the error. SQLite fsyncs and
+//!   publishes the commit only afterwards, so no connection sees a frame that is missing from the
+//!   file.
+//! - Every other operation (read, fsync, truncate, size, close, non-contiguous write) flushes the
+//!   buffer first. SQLite's bytes and their order are preserved.
+//! - Zeros are only appended, at most doubling the file and at most [`MAX_PREALLOCATION_BYTES`] at
+//!   a time. SQLite treats them as the end of the WAL.
+//! - At most [`MAX_BUFFER_BYTES`] are buffered. A WAL whose page size is not [`PAGE_BYTES`] is
+//!   passed through.
 //!
-//! The connection must write frames at commits only (`cache_spill = OFF`). Then no frame is written
-//! twice in a transaction, and frames only wait while the file's lock is held, so that they never
-//! overwrite what another program writes to the log (a tool that was started on the file).
+//! The connection must write frames only at commit (`cache_spill = OFF`). Then no frame is written
+//! twice in a transaction, and frames are buffered only while the write lock is held, so they never
+//! overwrite those of an external tool.
 
 use std::ffi::{c_int, c_void};
 use std::slice;
@@ -28,7 +28,7 @@ use rusqlite::ffi;
 use super::Layer;
 use crate::sqlite::files::file::PAGE_BYTES;
 
-/// The layer.
+/// The VFS shim that buffers WAL writes.
 pub static LAYER: Layer = Layer::new(c"kinfold", ffi::SQLITE_OPEN_WAL, open, |methods| {
     methods.xClose = Some(close);
     methods.xRead = Some(read);
@@ -38,36 +38,35 @@ pub static LAYER: Layer = Layer::new(c"kinfold", ffi::SQLITE_OPEN_WAL, open, |me
     methods.xFileSize = Some(file_size);
 });
 
-/// How many bytes of one log may wait; a larger transaction is written in parts of this size.
+/// Capacity of the WAL frame buffer. A larger transaction is written in chunks of this size.
 const MOST_BYTES: usize = 31 * FRAME_BYTES;
 
-/// SQLite's own layer does not write more than this at a time.
+/// SQLite's default VFS cannot write more than 0x1ffff bytes in one call.
 const _: () = assert!(MOST_BYTES <= 0x1_ffff);
 
-/// How many bytes of zeros one sync takes along: a millisecond or so of a disk.
+/// Maximum WAL space preallocated per fsync: about a millisecond of disk time.
 const MOST_ROOM_BYTES: i64 = 1 << 20;
-/// How many of these zeros are written at a time.
+/// Source buffer for zero-filling preallocated WAL space.
 static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
 
-/// The size of the log's own header.
 const LOG_HEADER_BYTES: i64 = 32;
-/// The size of a frame's header, and where in it the size of the database after the commit stands.
-/// That size is zero in all frames but the last of a commit.
+/// Size of a WAL frame header. Its `COMMIT_SIZE_FIELD` holds the database size in a commit frame,
+/// and zero in all other frames.
 const FRAME_HEADER_BYTES: usize = 24;
 const SIZE_AFTER_COMMIT: std::ops::Range<usize> = 4..8;
 const FRAME_BYTES: usize = FRAME_HEADER_BYTES + PAGE_BYTES as usize;
 
-/// Frames that wait.
+/// WAL frames that have not been written to the file yet.
 #[derive(Default)]
 struct Waiting {
-    /// The offset of the first byte in the log.
+    /// WAL file offset of the first buffered byte.
     at: i64,
     bytes: Vec<u8>,
-    /// Whether the last frame ends a commit.
+    /// Whether the last buffered frame is the final frame of its transaction.
     ends_commit: bool,
-    /// Where the last write ended.
+    /// WAL file offset at which the last flush ended.
     written_end: i64,
-    /// The least length of the file, as far as is known.
+    /// The WAL file's last known length, including preallocated space.
     room_end: i64,
 }
 
@@ -76,7 +75,8 @@ impl Waiting {
         self.at + self.bytes.len() as i64
     }
 
-    /// Whether these bytes can wait: they are the header of a frame, or a page whose header waits.
+    /// Returns whether a write can be buffered: it must be contiguous with the buffer, and be a
+    /// frame header or the page that follows one.
     fn takes(&self, bytes: &[u8], at: i64) -> bool {
         let follows = self.bytes.is_empty() || at == self.end();
         let in_frame = (at - LOG_HEADER_BYTES).rem_euclid(FRAME_BYTES as i64) as usize;
@@ -87,8 +87,8 @@ impl Waiting {
         follows && at >= LOG_HEADER_BYTES && (is_header || is_page)
     }
 
-    /// Takes bytes that [`Waiting::takes`] accepts. Returns whether all waiting bytes are to be
-    /// written at once.
+    /// Buffers a write that passed [`FrameBuffer::accepts`]. Returns whether the buffer must be
+    /// flushed now.
     fn take(&mut self, bytes: &[u8], at: i64) -> bool {
         if self.bytes.is_empty() {
             self.at = at;
@@ -102,8 +102,8 @@ impl Waiting {
     }
 }
 
-// SAFETY, for all functions that follow: SQLite calls them with a file that it made as large as our
-// layer wants, opens first, closes last, and uses on one thread at a time.
+// SAFETY (all functions below): SQLite allocates the file struct with the size that the shim
+// registered, calls `open` first and `close` last, and uses the file on one thread at a time.
 
 unsafe extern "C" fn open(
     vfs: *mut ffi::sqlite3_vfs,
@@ -119,8 +119,8 @@ unsafe fn waiting<'f>(file: *mut ffi::sqlite3_file) -> &'f mut Waiting {
     unsafe { LAYER.own(file) }
 }
 
-/// Writes the waiting frames. When that fails they are forgotten, like frames that SQLite itself
-/// could not write: the transaction is rolled back and its frames are made anew.
+/// Writes the buffered frames to the WAL. They are discarded on failure, because SQLite then rolls
+/// back the transaction.
 unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
     let waiting = unsafe { waiting(file) };
     if waiting.bytes.is_empty() {
@@ -135,8 +135,8 @@ unsafe fn flush(file: *mut ffi::sqlite3_file) -> c_int {
     code
 }
 
-/// Lengthens a log that has no room left. If the disk has no space, SQLite will find that out
-/// itself when it needs some.
+/// Extends the WAL with zeros once its preallocated space is used up. Errors are ignored: SQLite
+/// detects a full disk on its own next write.
 unsafe fn make_room(file: *mut ffi::sqlite3_file) {
     let waiting = unsafe { waiting(file) };
     if waiting.written_end < waiting.room_end {
@@ -152,7 +152,7 @@ unsafe fn make_room(file: *mut ffi::sqlite3_file) {
     if end > waiting.written_end {
         return;
     }
-    // This is not tried again until as much was written, whether it succeeds or not.
+    // Even if preallocation fails, it is not retried until the WAL reaches this offset.
     let room_end = end + end.min(MOST_ROOM_BYTES);
     waiting.room_end = room_end;
     while end < room_end {
@@ -165,7 +165,8 @@ unsafe fn make_room(file: *mut ffi::sqlite3_file) {
     }
 }
 
-/// Calls `then` once all waiting frames are written, or returns why they could not be.
+/// Flushes the buffered frames, then runs `operation`. Returns the error code instead if the flush
+/// fails.
 unsafe fn flushed(file: *mut ffi::sqlite3_file, then: impl FnOnce() -> c_int) -> c_int {
     match unsafe { flush(file) } {
         ffi::SQLITE_OK => then(),
@@ -227,8 +228,8 @@ unsafe extern "C" fn file_size(file: *mut ffi::sqlite3_file, size: *mut i64) -> 
     unsafe { flushed(file, || file_size(file, size)) }
 }
 
-/// Frames that still wait belong to no commit. They are written all the same, so that the log is as
-/// SQLite would leave it.
+/// Closes the WAL. Buffered frames are uncommitted, but are flushed so that the file matches what
+/// plain SQLite would leave.
 unsafe extern "C" fn close(file: *mut ffi::sqlite3_file) -> c_int {
     unsafe {
         let flushed = flush(file);

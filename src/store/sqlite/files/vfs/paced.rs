@@ -1,14 +1,12 @@
-//! Writes a checkpoint's pages to the disk in slices.
+//! VFS shim that flushes a checkpoint's pages to disk incrementally.
 //!
-//! A checkpoint copies thousands of pages into the system's memory in a moment. When the database
-//! is synced then, they all go to the disk at once, and a sync of a log waits behind them: a tenth
-//! of a second in which no write is answered. In this layer a checkpoint waits until the disk has
-//! each slice before it copies the next.
+//! A checkpoint dirties thousands of pages in the OS page cache almost instantly. The final fsync
+//! would submit them all at once and delay WAL fsyncs, stalling writes for about 100 ms. With this
+//! shim, the checkpoint waits for each chunk to reach the disk before copying the next.
 //!
-//! Promises: a database is written as without this layer, and the usual layer makes the syncs that
-//! SQLite asks for. A slice that the disk did not take fails the write as a failed sync, since the
-//! system forgets what it could not write. Where the system has no means for this, the layer does
-//! nothing.
+//! Guarantees: the written data and SQLite's own fsyncs are unchanged. A failed chunk flush is
+//! reported as an fsync failure, because the kernel drops pages that it could not write. The shim
+//! has no effect on systems without `sync_file_range`.
 
 use std::ffi::{c_int, c_void};
 use std::io;
@@ -19,24 +17,24 @@ use rusqlite::{Connection, ffi};
 use super::Layer;
 use crate::held::Held;
 
-/// The layer.
+/// The VFS shim that paces checkpoint writes.
 pub static LAYER: Layer = Layer::new(c"kinfold-paced", ffi::SQLITE_OPEN_MAIN_DB, open, |methods| {
     methods.xClose = Some(close);
     methods.xWrite = Some(write);
 });
 
-/// How much is copied before the checkpoint waits for the disk. The sync of a log has no more than
-/// this before it in the disk's queue: a millisecond or so.
+/// Bytes that a checkpoint writes before it waits for the disk. Limits the delay of a concurrent
+/// WAL fsync to about a millisecond.
 pub const SLICE_BYTES: u64 = 256 * 1024;
 
-/// Writes a range of a file to the disk: its contents, not its metadata.
+/// Callback that flushes a byte range of a file to disk, without the file's metadata.
 pub type Flush = Box<dyn FnMut(Range<u64>) -> io::Result<()> + Send>;
 
-/// How much of a database was written since the last slice.
+/// Tracks a checkpoint's unflushed writes and flushes them in chunks.
 #[derive(Default)]
 struct Pace {
     flush: Option<Flush>,
-    /// Written since the last slice.
+    /// Byte range that covers all writes since the last flush.
     written: Option<Range<u64>>,
     written_bytes: u64,
 }
@@ -61,16 +59,16 @@ impl Pace {
     }
 }
 
-/// Makes this connection's writes to its database reach the disk slice by slice. Does nothing for a
-/// connection that does not use the layer.
+/// Makes the connection flush its database writes in chunks. Does nothing if the connection does
+/// not use this shim.
 pub fn pace(connection: &mut Connection, flush: Flush) {
-    // SAFETY: the layer's own data are a `Pace`.
+    // SAFETY: this shim's per-file state is a `CheckpointPacer`.
     if let Some(pace) = unsafe { LAYER.of_database::<Pace>(connection) } {
         *pace = Pace { flush: Some(flush), ..Pace::default() };
     }
 }
 
-/// Flushes a file through this descriptor.
+/// Returns a callback that flushes ranges of `database` with `sync_file_range`.
 #[cfg(target_os = "linux")]
 pub fn by(database: Held) -> Flush {
     use std::os::fd::AsRawFd;
@@ -92,8 +90,8 @@ pub fn by(database: Held) -> Flush {
         let error = io::Error::last_os_error();
         match error.raw_os_error() {
             Some(libc::EIO | libc::ENOSPC | libc::EDQUOT | libc::ENOMEM) => Err(error),
-            // Some systems and files do not have this call. Then only the sync at the end writes to
-            // the disk.
+            // The kernel or file system does not support `sync_file_range`. Rely on the
+            // checkpoint's final fsync.
             _ => {
                 can = false;
                 Ok(())
@@ -102,14 +100,14 @@ pub fn by(database: Held) -> Flush {
     })
 }
 
-/// Other systems have no such means.
+/// Returns a no-op callback, because `sync_file_range` is Linux-only.
 #[cfg(not(target_os = "linux"))]
 pub fn by(_: Held) -> Flush {
     Box::new(|_| Ok(()))
 }
 
-// SAFETY, for all functions that follow: SQLite calls them with a file that it made as large as our
-// layer wants, opens first, closes last, and uses on one thread at a time.
+// SAFETY (all functions below): SQLite allocates the file struct with the size that the shim
+// registered, calls `open` first and `close` last, and uses the file on one thread at a time.
 
 unsafe extern "C" fn open(
     vfs: *mut ffi::sqlite3_vfs,

@@ -1,4 +1,4 @@
-//! Where the model checker begins, and which broken variants it finds from there.
+//! Initial scenarios for the Raft model checker, and the planted bugs that each must detect.
 
 use std::sync::Arc;
 
@@ -9,17 +9,17 @@ use super::{Action, Bounds, Flying, Letter, Machine, NOW_MS, State};
 use crate::entry::Members;
 use crate::sabotage::Variant;
 
-/// Nothing has happened.
+/// Leaves the group in its initial state.
 fn nothing(_: &mut State) {}
 
-/// The first member leads, and all have its first entry.
+/// Elects node 0 and replicates its first entry to all members.
 fn settled(state: &mut State) {
     state.happen(&Action::Stand(0));
     state.run(&[0, 1, 2], |_| false);
 }
 
-/// The first member led and wrote an entry that nobody else has; then the last one led, and wrote
-/// its first entry, which nobody else has either; now the first one leads again.
+/// Makes node 0 and then node 2 lead and persist an entry that no other member has, and re-elects
+/// node 0.
 fn leaders_took_turns(state: &mut State) {
     settled(state);
     state.happen(&Action::Propose(0));
@@ -31,11 +31,11 @@ fn leaders_took_turns(state: &mut State) {
     state.network.clear();
     state.happen(&Action::Crash(2));
     state.happen(&Action::Crash(0));
-    // Its first attempt is in the term in which the others voted already.
+    // The first campaign fails, because the others have already voted in that term.
     state.happen(&Action::Stand(0));
     state.happen(&Action::Stand(0));
     state.run(&[0, 1], |state| state.promises.leaders() == 3);
-    // The last one hears of the new term, but not of the new entries.
+    // Node 2 learns of the new term, but does not receive the new entries.
     let is_entry = |it: &Arc<Flying>| match &it.3 {
         Letter::Raft(message, _) => matches!(message.body, Body::Append { .. }),
         Letter::Poll | Letter::Polled(_) => false,
@@ -43,7 +43,7 @@ fn leaders_took_turns(state: &mut State) {
     state.network.retain(|it| it.2 != 2 || !is_entry(it));
 }
 
-/// The first member led, and began to make itself the only member. Nobody else knows.
+/// Makes node 0 start a change to a single-voter membership, and crash before replicating it.
 fn change_began(state: &mut State) {
     settled(state);
     let mut deeds = Vec::new();
@@ -55,8 +55,8 @@ fn change_began(state: &mut State) {
     state.happen(&Action::Crash(0));
 }
 
-/// The first member leads. The third one is away, and the fourth node is to keep the log in its place,
-/// and perhaps others of these.
+/// Elects node 0, and requests a membership in which node 3 votes in place of node 2, with the
+/// given witnesses.
 fn lend_vote(state: &mut State, logs: &[usize]) {
     let left = state.left;
     state.left.votes_alone = false;
@@ -71,14 +71,15 @@ fn lend_vote(state: &mut State, logs: &[usize]) {
     let mut deeds = Vec::new();
     let place = Arc::make_mut(&mut state.places[0]);
     place.raft.change_members(NOW_MS, &wish, &mut deeds);
-    // Without time, only this has the leader speak to a newcomer.
+    // The model has no heartbeats, so use a ReadIndex round to make the leader contact the new
+    // member.
     place.raft.confirm(NOW_MS, &mut deeds);
     state.act(0, deeds);
     state.run(&[0, 1, 3], |_| false);
     state.left.votes_alone = left.votes_alone;
 }
 
-/// Then the first member has to be elected again, and the third one is back.
+/// Replaces node 2 with a witness, then crashes the leader so that a new election is needed.
 fn vote_was_lent(state: &mut State) {
     lend_vote(state, &[3]);
     let members = state.places[0].raft.members();
@@ -87,12 +88,13 @@ fn vote_was_lent(state: &mut State) {
     state.happen(&Action::Crash(0));
 }
 
-/// Two of three members were to keep the log alone.
+/// Requests an invalid membership in which two of three voters are witnesses.
 fn two_votes_were_lent(state: &mut State) {
     lend_vote(state, &[1, 3]);
 }
 
-/// Visits all states, and returns what is wrong in the nearest one where something is.
+/// Explores all states breadth-first, and returns the first invariant violation, or `None` if there
+/// is none.
 fn search(bounds: Bounds, prologue: fn(&mut State), broken: Option<Variant>) -> Option<String> {
     let machine = Machine { bounds, prologue, broken };
     let checker = machine.checker().spawn_bfs().join();
@@ -105,7 +107,7 @@ fn search(bounds: Bounds, prologue: fn(&mut State), broken: Option<Variant>) -> 
     wrong.last_state().promises.wrong.clone()
 }
 
-/// Within these bounds the machine is right, and each of these variants is found.
+/// Asserts that the invariants hold within the bounds, and that each planted bug violates them.
 fn check(bounds: Bounds, prologue: fn(&mut State), variants: &[Variant]) {
     assert_eq!(search(bounds, prologue, None), None);
     for variant in variants {
@@ -154,7 +156,7 @@ fn one_poll_is_enough_for_what_was_answered() {
     check(bounds, settled, &[Variant::TermsUncounted]);
 }
 
-/// Figure 3.7 of the thesis.
+/// Reproduces the scenario in figure 3.7 of Ongaro's thesis.
 #[test]
 #[ignore = "full tier"]
 fn old_entries_are_committed_by_new_ones() {

@@ -1,4 +1,4 @@
-//! Nodes that get the items of others, and nodes that let go of theirs.
+//! Simulated snapshot transfers and replica removal.
 
 use super::super::super::{Raft, log};
 use super::super::disk::Write;
@@ -7,7 +7,7 @@ use crate::entry::{Index, Member, Term};
 use crate::sabotage::{Variant, broken};
 
 impl World {
-    /// A member gets the items of another one.
+    /// Installs a snapshot from node `from`, or schedules a retry if that is not possible yet.
     pub(super) fn fill(&mut self, place: usize, from: usize, unless: (Index, Term)) {
         let now = self.now;
         let source = &self.nodes[from];
@@ -24,7 +24,7 @@ impl World {
         }
         let keeps_log = keeps_log == Some(true);
         if (node.disk.whole || keeps_log) && raft.has(unless) {
-            // It is not behind any more, but may have to get items later.
+            // The member has caught up, but a witness may need the items later.
             if keeps_log {
                 self.plan(500, place, Event::Fill { from, unless });
             }
@@ -65,7 +65,7 @@ impl World {
         self.write(place, write);
     }
 
-    /// Lets go of everything but the vote, unless the node was taken in again.
+    /// Deletes a removed member's state except its hard state, unless it has been added again.
     pub(super) fn leave(&mut self, place: usize) {
         let node = &mut self.nodes[place];
         if let Some(raft) = node.raft.as_ref().filter(|raft| raft.is_dismissed()) {
@@ -80,8 +80,9 @@ impl World {
         }
     }
 
-    /// Only newcomers, and those that lack a lot, may need items, as the log is kept for all others;
-    /// unless the leader itself began with items.
+    /// Schedules a snapshot for a follower, and checks that it is justified. The log must be
+    /// retained for every voter that is not far behind, unless the leader itself started from a
+    /// snapshot.
     pub(super) fn on_behind(&mut self, place: usize, member: Member) {
         let node = &self.nodes[place];
         if !node.disk.whole {
@@ -96,7 +97,7 @@ impl World {
             let other = &self.nodes[target].disk;
             let log = other.log.iter().map(|entry| &**entry);
             let lacks = self.promises.lacking_bytes(other.applied.0, log);
-            // The leader may not have heard yet that the member has copied items.
+            // The leader may not know yet that the member has installed a snapshot.
             let has_copied = self.nodes[target].copies > 0;
             let is_short = lacks < 3 * log::STEP_BYTES && !has_copied;
             let may_lack = !is_voter || !is_trimmed || !is_short;
